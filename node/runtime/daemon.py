@@ -31,7 +31,7 @@ from atoll.node.monitor.console import ConsoleEcho, several
 from atoll.node.monitor.watch import NodeWatch
 from atoll.node.training.fallbacks import NO_PEER_TO_PEER
 from atoll.protocol.archive.results import VALIDATION
-from atoll.protocol.base.errors import AtollError, Lack, ResourceError, TicketRefused, UsageError
+from atoll.protocol.base.errors import AtollError, Lack, ResourceError, RunOver, TicketRefused, UsageError
 from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.base.shutdown import aside, ending, on_signals
 from atoll.protocol.base.state_folder import folder_error
@@ -47,7 +47,7 @@ from .cadence import Cadence
 from .checkpoint_command import CheckpointCommand, CommandOptions
 from .checks.arrangement import arrange, cards_of, is_open, link_finding
 from .checks.preflight import prepare
-from .checks.resources import check_resources
+from .checks.resources import check_before_waiting, check_resources
 from .exporter import EXPORTS, LEAVING, MAX_CONTRIBUTORS, Waiting
 from .member import run_member
 from .model_follower import ModelFollower, base_model
@@ -57,7 +57,7 @@ from .model_jobs.publisher import Publisher, PublishOptions, describe_storage
 from .model_jobs.side_work import SideWork
 from .names import public_name
 from .obstacles import Obstacle, keep_trying, obstacle_of, outlasting
-from .options import NodeOptions, ObserverOptions
+from .options import Finish, NodeOptions, ObserverOptions
 from .peer_runner import CUT_OFF, IDLE, IN_ORDER, PROGRESS_EVERY, UseOfTime, divergence_detector, run_peer, saving_every
 from .removal import until_removed
 from .rest import Rest
@@ -180,17 +180,22 @@ async def take_part(
     The other arguments are those of :func:`.session.open_session`.
     """
     watch = NodeWatch(options.watch, echo, is_data_shared=options.data is None)
-    async with watch, open_session(
+    opening = open_session(
         address=options.address, state=options.state, prefix="", listen=options.listen, announce=options.announce,
         client_mode=options.client_mode, seed=options.seed, timeout=options.timeout, data=options.data,
         val_data=options.val_data, echo=watch.on_event, caps=options.caps, check=check, name=options.name,
-        box_pass=box_pass, upnp=options.upnp,
-    ) as session:  # fmt: skip
-        name = options.name if options.name is not None else public_name(session.signer.peer_id)
-        work = watch.during(
-            train(session, name), session, options.address, reachable=not options.client_mode, phases=session.phases
-        )
-        return await _logged(session, until_removed(session, work))
+        box_pass=box_pass, upnp=options.upnp, check_stranger=partial(check_before_waiting, options),
+        awaits_extension=options.finish is Finish.stay,
+    )  # fmt: skip
+    try:
+        async with watch, opening as session:
+            name = options.name if options.name is not None else public_name(session.signer.peer_id)
+            work = watch.during(
+                train(session, name), session, options.address, reachable=not options.client_mode, phases=session.phases
+            )
+            return await _logged(session, until_removed(session, work))
+    except RunOver:  # The session has logged the end.
+        return 0
 
 
 async def run_observer(

@@ -31,6 +31,7 @@ from atoll.protocol.base.errors import (
     ManifestError,
     NetworkError,
     ResourceError,
+    RunOver,
     StateError,
     UsageError,
 )
@@ -55,6 +56,7 @@ from atoll.protocol.wire.box import remember_box
 from atoll.protocol.wire.identity import Ed25519Signer, open_identity
 from atoll.protocol.wire.passes import Passes
 from atoll.protocol.wire.peer_records import published_name
+from atoll.protocol.wire.ticket import is_public
 
 from .fetching.model_download import fetch_model
 from .names import public_name
@@ -203,6 +205,7 @@ async def open_session(
     echo: Callable[[dict[str, Any]], None] | None, needs_data: bool = True, val_data: Paths | None = None,
     check: HostCheck | None = None, role: Role = "member", caps: Caps = UNCAPPED, name: str | None = "",
     box_pass: bytes = b"", defers_model: bool = False, is_observer: bool = False, upnp: bool = False,
+    check_stranger: Callable[[Manifest, Path], Awaitable[None]] | None = None, awaits_extension: bool = False,
 ) -> AsyncIterator[Session]:  # fmt: skip
     """Lock the folder, join the network, fetch the manifest and the model, and open the store.
 
@@ -211,6 +214,8 @@ async def open_session(
     says whether this peer takes one of its ticket's badges. ``name`` is shown while the run is paused, and None derives
     it from the peer id. With a ``box_pass``, the peer joins on the strength of its box. ``is_observer`` keeps the peer
     from counting as a node while the run is paused. With ``upnp``, the router is asked to forward the peer's port.
+    Before a stranger first asks for a seat, ``check_stranger`` gets the newest manifest and the state folder.
+    ``awaits_extension`` keeps it in line when the run has finished, which otherwise raises :class:`RunOver`.
 
     In a steerable run, the session has the newest manifest that its peers know. With a ``check`` or
     ``defers_model``, its model is fetched only by :func:`open_chain`.
@@ -290,10 +295,14 @@ async def open_session(
                     await transport.first_answers(servers, NEWS_WITHIN)
                 if first.access.has_tickets:
                     await fetch_phases(transport, phases, servers, NEWS_WITHIN)
+            is_stranger = run.invitation is not None and is_public(run.invitation.ticket, run.run_id)
+            may_train = phases.newest.error is None and phases.newest.state != "stopped"
+            if check_stranger is not None and is_stranger and may_train and kept is None:
+                await check_stranger(phases.newest.manifest, folder)
             admitted_as: Role = "observer" if is_observer and role == "member" else role
             await open_admission(
                 transport, signer, first, admitted_as, run.peer_ids, invitation=run.invitation, folder=folder,
-                events=log.write, timeout=timeout,
+                events=log.write, timeout=timeout, awaits_extension=awaits_extension,
             )  # fmt: skip
             gossip = PhaseGossip(transport, phases, disks, bootstrap=run.peer_ids, events=log.write)
             await stack.enter_async_context(gossip)
@@ -591,6 +600,10 @@ def telling_failure(log: EventLog) -> Iterator[None]:
     """Log an ``exit`` event if the block raises an exception, and re-raise it."""
     try:
         yield
+    except RunOver as error:
+        log.write("state", state="finished", reason=str(error))
+        log.write("exit", code=0, reason=str(error), finished=True)
+        raise
     except BaseException as error:
         number, reason = exit_reason(error)
         log.write("exit", code=number, reason=reason)

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from atoll.protocol.base.aio import Tasks, Wakeup
 from atoll.protocol.base.printable import printable
 from atoll.protocol.engine.peer import Peer
+from atoll.protocol.membership.admission import TicketAdmission
 from atoll.protocol.rules.commits import position_of
 from atoll.protocol.rules.counting.work import work_of
 from atoll.protocol.rules.manifest import Manifest
@@ -38,6 +39,8 @@ FAILURES = 3
 """The failed audits for which a member is named. They are of different rounds."""
 REMEMBERED = 5
 """The number of a member's last verdicts among which those are counted."""
+INVITED_PASSES = 8
+"""The passes with which an invited member starts where seats are earned, so that the audits go to the strangers."""
 REPEATS = 5
 """The attempts without a verdict after which a member that has failed must be drawn like any other."""
 ANOTHER_CHANCE = 16
@@ -204,7 +207,7 @@ class Auditor:
         began = self._transport.now()
         delivery = await Collector(peer, audited.body, start.windows).collect()
         await self._note_delivery(delivery)
-        number = self._choose(audited, start)
+        number = self._choose(peer.manifest, audited, start)
         self._use_repeats(audited, start, number)
         if number is not None:
             await self._audit(peer.manifest, audited, start, number, began)
@@ -218,11 +221,11 @@ class Auditor:
             if doubt is not None and (number == chosen or not can_judge(number, start)):
                 doubt.repeats -= 1
 
-    def _choose(self, audited: _Round, start: Start) -> int | None:
+    def _choose(self, manifest: Manifest, audited: _Round, start: Start) -> int | None:
         """Return the member to audit: a doubted one, or else any, by its tokens divided by 1 + its passed audits."""
         members = audited.body.seal.members
         weights = {
-            number: tokens / (1 + self._record_of(members[number].peer).passed)
+            number: tokens / (1 + self._passes_of(members[number].peer, manifest))
             for number, tokens in audited.counted.items()
             if self._may_audit(members[number].peer) and can_judge(number, start)
         }
@@ -232,6 +235,13 @@ class Auditor:
             return None
         chances = np.array(list(weights.values()))
         return int(self._random.choice(list(weights), p=chances / chances.sum()))
+
+    def _passes_of(self, peer: str, manifest: Manifest) -> int:
+        passes = self._record_of(peer).passed
+        admission = self._transport.admission
+        if manifest.access.admit == "earned" and isinstance(admission, TicketAdmission) and admission.is_invited(peer):
+            return passes + INVITED_PASSES
+        return passes
 
     async def _audit(self, manifest: Manifest, audited: _Round, start: Start, number: int, began: float) -> None:
         body = audited.body

@@ -20,12 +20,13 @@ from atoll.protocol.membership.newcomers import (
     Situation,
     Wait,
     expected_wait,
+    has_wasted_seat,
     is_protected,
     may_enter,
     why_lapsed,
 )
 from atoll.protocol.membership.ticket_exchange import Waiting
-from atoll.protocol.membership.waiting_line import WaitingLine, network_of
+from atoll.protocol.membership.waiting_line import UNKNOWN, WaitingLine, network_of
 from atoll.protocol.rules.counting.work import work_of
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.messages import Body
@@ -99,8 +100,12 @@ class Gate:
         self._contributions: dict[str, _Contribution] = {}
         """The latest of each newcomer, and of each member that trains."""
         self._seats: dict[str, _Seat] = {}
+        self._read_digest = b""
+        """That of the ticket book from which the seats were read."""
         self._networks: dict[str, str] = {}
         """Where each stranger with a badge was first seen."""
+        self._excused: set[str] = set()
+        """The strangers that have wasted a seat before."""
 
     async def run(self) -> None:
         """Keep the gate until cancelled."""
@@ -139,18 +144,24 @@ class Gate:
         if self._has_passed(peer):
             return None  # Its seat lapsed while the verdict was on its way.
         self._line.ask(peer, network_of(origin), now)
-        self._find_newcomers()
-        is_in_charge = self._admission.is_first_granter(claim.ticket)
-        if is_in_charge and may_enter(self._situation()) in (Wait.QUARTER, Wait.NO_AUDITOR):
-            self._take_unused_seats()
+        self._read_new_badges()
         verdict = may_enter(self._situation())
+        if verdict in (Wait.FINISHED, Wait.STOPPED):
+            return Waiting(
+                0, len(self._line), None, verdict.value, "stopped" if verdict is Wait.STOPPED else "finished"
+            )
+        if not self._admission.is_first_granter(claim.ticket):
+            return Waiting(0, len(self._line), None, Wait.ELSEWHERE.value)
+        if verdict in (Wait.QUARTER, Wait.NO_AUDITOR):
+            self._take_unused_seats()
+            verdict = may_enter(self._situation())
         has_penalties = verdict is not Admit.QUORUM
         order = self._line.order(now, with_penalties=has_penalties)
         if peer not in order:
             return Waiting(0, len(order), None, Wait.CROWD.value)
         place = order.index(peer) + 1
         barred_for = self._line.barred_for(peer, now) if has_penalties else 0.0
-        if isinstance(verdict, Admit) and place == 1 and is_in_charge and not barred_for:
+        if isinstance(verdict, Admit) and place == 1 and not barred_for:
             self._line.serve(peer, now)
             self._networks[peer] = network_of(origin)
             self._events("seat", peer=peer, held=True, reason=verdict.value)
@@ -165,11 +176,22 @@ class Gate:
 
     def _take_unused_seats(self) -> None:
         for peer, seat in list(self._seats.items()):
-            lapse = why_lapsed(self._newcomer(peer), has_auditor=self._has_auditor)
+            if self._has_passed(peer):
+                continue  # The verdict has come since the seats were read.
+            newcomer = self._newcomer(peer)
+            lapse = why_lapsed(newcomer, has_auditor=self._has_auditor)
             if lapse is not None:
                 self._admission.set_seat(seat.badge, is_held=False)
                 self._events("seat", peer=peer, held=False, reason=lapse.value)
-        self._find_newcomers()
+                if has_wasted_seat(newcomer):
+                    self._penalise_waste(peer)
+        self._read_new_badges()
+
+    def _penalise_waste(self, peer: str) -> None:
+        """Make a peer's network wait. The peer itself is spared once, because it may only need longer to download."""
+        spared = None if peer in self._excused else peer
+        self._excused.add(peer)
+        self._line.penalise(self._networks.get(peer, UNKNOWN), self._transport.now(), spared=spared)
 
     # --- what the rules need
 
@@ -198,9 +220,15 @@ class Gate:
             self._contributions = {peer: self._contributions[peer] for peer in kept}
         self._attendance = attendance
 
+    def _read_new_badges(self) -> None:
+        """Count a seat as soon as it is given. Passes and removals only make room, so they can wait for :meth:`run`."""
+        if self._admission.book.digest != self._read_digest:
+            self._find_newcomers()
+
     def _find_newcomers(self) -> None:
         """Read who holds a seat from the ticket book, which also has what other servers and earlier starts did."""
         now = self._transport.now()
+        self._read_digest = self._admission.book.digest
         self._seats = {
             peer: self._seats.get(peer) or _Seat(badge, since=now, round=self._round, heard_at=now)
             for peer, badge in self._admission.book.strangers(self._admission.now()).items()
@@ -246,6 +274,7 @@ class Gate:
         expected = [peer for peer in self._seen_at if peer not in self._seats and self._admission.admits(peer)]
         there = set(self._attendance.nodes)
         trusted = [peer for peer in expected if peer in there]
+        newest = self._attendance.newest
         return Situation(
             quorum=phase.manifest.round.quorum,
             trusted=[self._tokens_of(peer) for peer in trusted],
@@ -254,5 +283,6 @@ class Gate:
             has_auditor=self._has_auditor,
             is_running=phase.state == "running",
             is_stopped=phase.state == "stopped",
+            is_finished=newest is not None and newest.outer_step >= phase.manifest.outer_steps,
             is_settled=phase is self._phase and self._transport.now() - self._phase_since >= SETTLES_IN,
         )

@@ -33,6 +33,7 @@
     ├── ResourceError               7   port, disk, memory or device
     │   └── DiskFull                7   no space left; a run goes on without checkpoints
     ├── VersionError                8   the run uses another protocol version
+    ├── RunOver                     0   the run has ended while this peer waited for a seat
     ├── SimulationError             1   a simulation cannot continue (tests and tools only)
     └── RoundAborted                -   a round ended without a commit (never reaches the user)
 
@@ -260,6 +261,12 @@ class VersionError(AtollError):
 
 class RoundAborted(AtollError):
     """A round was aborted without a commit. An aborted round changes nothing."""
+
+
+class RunOver(AtollError):
+    """The run has finished or was stopped while this peer waited for a seat. A node ends without an error then."""
+
+    exit_code = 0
 
 
 class SimulationError(AtollError):

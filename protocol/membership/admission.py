@@ -21,6 +21,7 @@ from atoll.protocol.base.errors import (
     NetworkError,
     PeerMisbehaved,
     PeerUnreachable,
+    RunOver,
     StreamClosed,
     TransportError,
 )
@@ -132,7 +133,9 @@ class TicketAdmission(Admission):
         self._claim: Claim | None = None
         """This peer's claim, unless it is a bootstrap peer."""
         self._wants_badge = False
-        self._places: list[Waiting] = []
+        self.awaits_extension = False
+        """Whether this stranger stays in line when the run has finished."""
+        self._places: dict[PeerId, Waiting] = {}
         """What the bootstrap peers have answered to this stranger's latest requests for a seat."""
         self._told_place: tuple[tuple[int, str, bool], float] | None = None
         """The essence of the last event about that, and its time."""
@@ -197,6 +200,10 @@ class TicketAdmission(Admission):
         page = self.book.pages.get(ticket.id)
         taken = len(page.badges) if page is not None else 0
         return taken >= ticket.uses or not self._admits(ticket.key)
+
+    def is_invited(self, peer: str) -> bool:
+        """Return whether a ticket other than a public one admits a peer."""
+        return not all(map(self.book.is_public, self.book.admitting(peer, self.now())))
 
     def is_expelled(self, peer: str) -> bool:
         """Return whether a peer is banned or was removed, so that no badge would admit it."""
@@ -299,6 +306,7 @@ class TicketAdmission(Admission):
         Raises:
             TicketRefused: The ticket is missing or not accepted.
             NetworkError: No bootstrap peer answered within ``timeout`` seconds.
+            RunOver: The run has ended while this stranger waited for a seat.
         """
         stored = self._stored_badge = self._file.load(self.book, self._warn)
         self._transport.admission = self
@@ -372,7 +380,9 @@ class TicketAdmission(Admission):
             self._note_own_reason()
             self.check()
             if self._places:
-                self._tell_place(min(self._places, key=lambda waiting: (not waiting.place, waiting.place)))
+                waiting = self._places[min(self._places)]  # The server with the lowest id gives the seats.
+                self._leave_if_over(waiting)
+                self._tell_place(waiting)
             if self._told_place is not None:
                 await asyncio.sleep(ASK_EVERY)
                 continue
@@ -386,6 +396,12 @@ class TicketAdmission(Admission):
                     "One of them must be running when a ticket is first used"
                 )
             await asyncio.sleep(1.0)
+
+    def _leave_if_over(self, waiting: Waiting) -> None:
+        if waiting.end == "stopped":
+            raise RunOver("the run is over, because its organiser has stopped it")
+        if waiting.end == "finished" and not self.awaits_extension:
+            raise RunOver("the run has finished before this node got a seat")
 
     def _tell_place(self, waiting: Waiting) -> None:
         now = self._transport.now()
@@ -468,7 +484,7 @@ class TicketAdmission(Admission):
         elif self._wants_badge and peer in self._trusted_servers:
             assert self._claim is not None
             if self.book.is_public(self._claim.ticket):
-                self._places.append(reply)
+                self._places[peer] = reply
 
     def _take_answer(self, peer: PeerId, answer: Answer) -> None:
         """Act on the answer to our introduction. Raises :class:`PeerUnreachable` unless both peers are admitted."""
@@ -573,6 +589,7 @@ async def open_admission(
     folder: Path | None = None,
     events: Events = lambda event, /, **fields: None,
     timeout: float = 60.0,
+    awaits_extension: bool = False,
 ) -> Admission:
     """Set ``transport.admission`` to the manifest's access rule, and return it. Closing the transport closes it.
 
@@ -589,16 +606,19 @@ async def open_admission(
         folder: The state folder, or None to store nothing.
         events: Receives warnings and refusals.
         timeout: Seconds to wait for a bootstrap peer.
+        awaits_extension: Whether a stranger stays in line when the run has finished.
 
     Raises:
         TicketRefused: The ticket is missing or not accepted.
         NetworkError: No bootstrap peer answered.
+        RunOver: The run has ended while this stranger waited for a seat.
     """
     if not manifest.access.has_tickets:
         transport.admission = Admission(partial(manifest.admits, passes=transport.passes), bootstrap_peers)
     else:
         file = TicketFile(folder, manifest.first.run_id)
         admission = TicketAdmission(transport, signer, manifest, bootstrap_peers, file, events)
+        admission.awaits_extension = awaits_extension
         await admission.join(role, invitation, timeout)
     return transport.admission
 

@@ -18,6 +18,8 @@ ABSENT_AFTER = 300.0
 IDLE_AFTER = 3600.0
 """The seconds that a newcomer gets to download the run and contribute, if :data:`IDLE_ROUNDS` have passed too."""
 IDLE_ROUNDS = 3
+WASTED_AFTER = 600.0
+"""The seconds without a contribution, while it was there, after which losing its seat costs its network a penalty."""
 STALLED_AFTER = 6 * 3600.0
 """The seconds that it gets in any case. Idle newcomers that fill the quorum would otherwise stop the rounds forever."""
 UNPROVEN_AFTER = 24 * 3600.0
@@ -39,11 +41,16 @@ class Wait(Enum):
 
     STARTING = "the server is finding out who trains"
     PAUSED = "the run is not training now"
-    STOPPED = "the organiser has stopped the run, so you can stop this node"
+    STOPPED = "the organiser has stopped the run"
+    FINISHED = "the run has finished, and takes nobody unless the organiser extends it"
+    ELSEWHERE = (
+        "another of the run's servers gives the seats, and it does not answer this node; if that lasts, check your "
+        "firewall with `atoll doctor`, or tell the organiser"
+    )
     NO_AUDITOR = "the run's auditor is not working, and only the organiser can change that"
     QUARTER = "earlier newcomers have to pass an audit first"
     TURN = "others come first"
-    NETWORK = "a member from the same network was removed a short time ago"
+    NETWORK = "a member from the same network was removed, or left its seat unused, a short time ago"
     CROWD = "the line is full, and this network has the most places in it"
 
 
@@ -82,6 +89,7 @@ class Situation:
     has_auditor: bool = True
     is_running: bool = True
     is_stopped: bool = False
+    is_finished: bool = False
     is_settled: bool = True
     """Whether the server has had the time to hear of the members and of the other servers' badges."""
 
@@ -106,6 +114,8 @@ def may_enter(situation: Situation) -> Admit | Wait:
         return Wait.STOPPED if situation.is_stopped else Wait.PAUSED
     if not situation.is_settled:
         return Wait.STARTING
+    if situation.is_finished:
+        return Wait.FINISHED
     if len(situation.trusted) + situation.returning + len(situation.newcomers) < situation.quorum:
         return Admit.QUORUM  # Without a round, nobody could ever pass an audit.
     if not situation.has_auditor:
@@ -127,9 +137,14 @@ def _seats(situation: Situation) -> tuple[int, int]:
 
     A newcomer that claims eight times the median takes eight. A trusted node never counts for more than one, and for
     less if it is slow, because it then weighs less in the average than a newcomer can.
+
+    The median is the highest that the newcomers and the next one could make it, since they can raise their claims
+    once they are in. Three that join five nodes of 10 tokens and four of 100 would raise it from 10 to 100.
     """
     claims = [newcomer.tokens for newcomer in situation.newcomers]
-    median = median_high([tokens for tokens in (*situation.trusted, *claims) if tokens] or [1])
+    working = [tokens for tokens in situation.trusted if tokens]
+    highest_claims = [max(working, default=1)] * (len(claims) + 1)
+    median = median_high([*working, *highest_claims])
     trusted = round(sum(min(tokens / median, 1) for tokens in situation.trusted))
     return trusted, sum(max(round(tokens / median), 1) for tokens in claims)
 
@@ -144,6 +159,11 @@ def why_lapsed(newcomer: Newcomer, *, has_auditor: bool) -> Lapse | None:
     if has_auditor and newcomer.seated_for >= UNPROVEN_AFTER:
         return Lapse.UNPROVEN
     return None
+
+
+def has_wasted_seat(newcomer: Newcomer) -> bool:
+    """Return whether a newcomer has kept its seat through rounds without work, even if it has left since."""
+    return newcomer.idle_for - newcomer.silent_for >= WASTED_AFTER and newcomer.idle_rounds >= IDLE_ROUNDS
 
 
 def expected_wait(place: int, round_seconds: float, audit_seconds: float) -> float:

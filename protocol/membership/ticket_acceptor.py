@@ -170,7 +170,7 @@ class TicketAcceptor:
         if not (ticket.names(self._transport.peer_id) or self._transport.peer_id in self._admission.servers.granters):
             return "foreign", None
         page = self._book.pages.get(ticket.id)
-        held = None if page is None else page.badge_of(claim.peer)
+        held = page.badge_of(claim.peer) if page and self._book.has_badge(claim.peer, ticket) else None
         lapse = self._book.lapse_of(claim.peer, ticket)
         if held is not None and lapse is None:
             return None, held

@@ -180,13 +180,13 @@ class TicketBook:
         for page in self.pages.values():
             if page.ticket is not None and self.is_public(page.ticket):
                 for badge in page.badges:
-                    tickets = self._admitting(badge.claim.peer, now)
+                    tickets = self.admitting(badge.claim.peer, now)
                     # Not the page's ticket: a public one that is signed again for other servers has the same id.
                     if badge.claim.ticket in tickets and all(map(self.is_public, tickets)):
                         strangers[badge.claim.peer] = badge
         return strangers
 
-    def _admitting(self, peer: str, now: float) -> list[Ticket]:
+    def admitting(self, peer: str, now: float) -> list[Ticket]:
         """Return the tickets whose badges admit a peer at the Unix time ``now``."""
         lasting = (ticket for ticket in self._tickets_of.get(peer, {}).values() if self.why_ended(ticket, now) is None)
         return [ticket for ticket in lasting if self.lapse_of(peer, ticket) is None]
@@ -213,7 +213,7 @@ class TicketBook:
 
     def admits(self, peer: str, now: float) -> bool:
         """Return whether a ticket that has not ended gives ``peer`` a badge, or names it as a bootstrap peer."""
-        if self._admitting(peer, now):
+        if self.admitting(peer, now):
             return True
         return any(self.why_ended(ticket, now) is None for ticket in self._naming.get(tag_of(peer), {}).values())
 

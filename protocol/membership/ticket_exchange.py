@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 
@@ -79,6 +79,8 @@ class Waiting(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_field
     seconds: Ratio | None
     """How long the wait may take, if the server can tell."""
     reason: Annotated[str, msgspec.Meta(max_length=200)]
+    end: Literal["finished", "stopped"] | None = None
+    """How the run has ended, if it has."""
 
 
 Reply = Answer | Waiting | Tenure

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 from collections import Counter
 from dataclasses import dataclass
+from typing import NamedTuple
 
 SIZE = 256
 """The most peers in line."""
@@ -13,7 +14,7 @@ FORGET_AFTER = 120.0
 ASKS_WITHIN = 25.0
 """The seconds for which a free seat is kept for a peer that does not ask."""
 PENALTY = 3600.0
-"""The seconds for which a network gets no seat after one of its members was removed."""
+"""The seconds for which a network gets no seat after one of its members was removed, or has wasted a seat."""
 UNKNOWN = ""
 """The network of all peers whose address the server cannot see, as behind a tunnel that does not pass it on."""
 
@@ -38,6 +39,11 @@ class _Place:
     asked_at: float
 
 
+class _Penalty(NamedTuple):
+    until: float
+    spared: str | None
+
+
 class WaitingLine:
     """One server's line. All times are seconds on its monotonic clock."""
 
@@ -46,7 +52,7 @@ class WaitingLine:
         """By peer, in the order of arrival."""
         self._served_at: dict[str, float] = {}
         """When each network that is in line last had its turn."""
-        self._barred_until: dict[str, float] = {}
+        self._penalties: dict[str, _Penalty] = {}
 
     def __len__(self) -> int:
         return len(self._places)
@@ -71,8 +77,9 @@ class WaitingLine:
         return sorted(ranks, key=ranks.__getitem__)
 
     def barred_for(self, peer: str, now: float) -> float:
-        """Return the seconds for which the network of a peer in line gets no seat."""
-        return max(self._barred_until.get(self._places[peer].network, now) - now, 0.0)
+        """Return the seconds for which a peer in line gets no seat because of its network."""
+        penalty = self._penalties.get(self._places[peer].network)
+        return 0.0 if penalty is None or penalty.spared == peer else max(penalty.until - now, 0.0)
 
     def serve(self, peer: str, now: float) -> None:
         """Take a peer that has got a seat out of the line, and send its network to the end."""
@@ -80,14 +87,17 @@ class WaitingLine:
         if place is not None:
             self._served_at[place.network] = now
 
-    def penalise(self, network: str, now: float) -> None:
-        """Make a network wait longer. :data:`UNKNOWN` is spared, or one cheat could shut out everybody."""
+    def penalise(self, network: str, now: float, *, spared: str | None = None) -> None:
+        """Make a network wait longer, except for one ``spared`` peer.
+
+        :data:`UNKNOWN` gets no penalty, or one cheat could shut out everybody.
+        """
         if network != UNKNOWN:
-            self._barred_until[network] = now + PENALTY
+            self._penalties[network] = _Penalty(now + PENALTY, spared)
 
     def forget(self, now: float) -> None:
         """Drop the peers that have stopped asking, and what no longer matters of the networks."""
         self._places = {peer: place for peer, place in self._places.items() if now - place.asked_at < FORGET_AFTER}
         waiting = {place.network for place in self._places.values()}
         self._served_at = {network: at for network, at in self._served_at.items() if network in waiting}
-        self._barred_until = {network: until for network, until in self._barred_until.items() if until > now}
+        self._penalties = {network: penalty for network, penalty in self._penalties.items() if penalty.until > now}

@@ -33,6 +33,7 @@ from atoll.protocol.base.vectors import Vectors
 from atoll.protocol.rules.manifest import Manifest
 
 from ..options import Encode, NodeOptions, Offload
+from ..owner_limits import PAUSE_FILE
 
 if TYPE_CHECKING:
     from atoll.protocol.storage.store import Store
@@ -74,6 +75,10 @@ class Needs:
     """How training fits on the device, or None on a CPU without ``--device-memory``."""
     findings: tuple[Finding, ...]
 
+    @property
+    def errors(self) -> list[Finding]:
+        return [finding for finding in self.findings if finding.status == "error"]
+
     def to_json(self) -> dict[str, object]:
         """Return the needs in bytes."""
         return {
@@ -109,21 +114,18 @@ async def check_resources(
     held = held or Holdings()
     if manifest.audit.auditor == log.peer:  # An auditor encodes on the host.
         options = replace(options, encode=Encode.host)
-    survey = held.survey or Survey()
-    if held.survey is None and options.device != "cpu" and (options.device != "auto" or may_have_gpu()):
-        with contextlib.suppress(ResourceError):  # The trainer reports a broken device, with more detail.
-            survey = await aside(survey_devices)
+    survey = held.survey or await _survey(options.device)
     shape = await aside(partial(ModelShape.from_manifest, manifest))
     assert store.vectors.folder is not None
     folder = store.vectors.folder.parent
     needs = await aside(partial(assess, manifest, shape, options, folder, survey, processes, machines, held.memory))
-    errors = [finding for finding in needs.findings if finding.status == "error"]
+    errors = needs.errors
     if (missing := missing_gpu(options.device, options.state or folder, survey)) is not None:
         if machines > 1:
             raise ResourceError(str(missing))
         needs, errors = replace(needs, findings=()), []  # They describe the CPU, and the trainer reports the GPU.
     if errors and not options.skip_check:
-        raise ResourceError(f"{'. Also, '.join(map(str, errors))}. To try anyway, add --skip-check")
+        raise _refusal(errors)
     log.write("resources", **needs.to_json())
     for finding in needs.findings:
         if finding.status != "ok":
@@ -131,6 +133,46 @@ async def check_resources(
     store.vectors = Vectors(store.vectors.folder, needs.settings.on_disk)
     held.survey, held.memory = survey, needs.memory.trainer + needs.memory.shared
     return needs.settings
+
+
+async def check_before_waiting(options: NodeOptions, manifest: Manifest, folder: Path) -> None:
+    """Raise :class:`ResourceError` if no number of this machine's GPUs would pass :func:`check_resources`.
+
+    This holds no GPU memory afterwards, and leaves whatever it cannot tell yet to that later check.
+    """
+    if options.skip_check:
+        return
+    survey = await _survey(options.device)
+    if (missing := missing_gpu(options.device, folder, survey)) is not None:
+        if survey == Survey():
+            return  # The survey itself has failed.
+        raise ResourceError(str(missing))
+    try:
+        shape = await aside(partial(ModelShape.from_manifest, manifest))
+    except AtollError:  # Only the run's peers may have the model's configuration, and they serve nobody in line.
+        return
+    may_rest = bool(options.hours) or (folder / PAUSE_FILE).exists()
+    if may_rest:  # Its owner may be using the machine now, so only the size of the GPUs counts.
+        survey = replace(survey, gpus=tuple(replace(gpu, free=gpu.total) for gpu in survey.gpus))
+    for processes in range(1, max(len(survey.usable(options.device)), 1) + 1):
+        needs = await aside(
+            partial(assess, manifest, shape, options, folder, survey, processes, options.world.machines)
+        )
+        errors = [error for error in needs.errors if not may_rest or error.check == "device memory"]
+        if not errors:
+            return
+    raise _refusal(errors)
+
+
+async def _survey(device: str) -> Survey:
+    if device != "cpu" and (device != "auto" or may_have_gpu()):
+        with contextlib.suppress(ResourceError):  # The trainer reports a broken device, with more detail.
+            return await aside(survey_devices)
+    return Survey()
+
+
+def _refusal(errors: Sequence[Finding]) -> ResourceError:
+    return ResourceError(f"{'. Also, '.join(map(str, errors))}. To try anyway, add --skip-check")
 
 
 def missing_gpu(device: str, folder: Path, survey: Survey) -> Finding | None:

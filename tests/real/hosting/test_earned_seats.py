@@ -24,10 +24,18 @@ GET = "import sys, urllib.request; print(urllib.request.urlopen(sys.argv[1], tim
 
 
 def test_a_stranger_waits_enters_and_passes_while_a_second_identity_stays_in_line(tmp_path, monkeypatch):
+    in_namespaces(scenario, tmp_path, monkeypatch)
+
+
+def test_a_stranger_waits_neither_with_too_small_a_device_nor_for_a_run_that_is_over(tmp_path, monkeypatch):
+    in_namespaces(refusals, tmp_path, monkeypatch)
+
+
+def in_namespaces(play, tmp_path, monkeypatch):
     monkeypatch.setenv("no_proxy", "*")  # The page exists only in these namespaces.
     try:
         with Internet(["public", "public", "public"]) as internet, place(tmp_path) as here:
-            scenario(tmp_path, internet, here)
+            play(tmp_path, internet, here)
     except Unavailable as error:
         pytest.skip(str(error))
 
@@ -83,6 +91,31 @@ def scenario(tmp_path, internet, here):
         return rows and rows[0]["tokens"]
 
     server.wait("the credit", credit)
+
+
+def refusals(tmp_path, internet, here):
+    home, abroad, _ = internet.names
+    url, key = f"http://{internet.addresses[0]}:8080", ("--key", str(tmp_path / "owner.key"))
+
+    def start(network, name, *words):
+        return Process(here, name, [*words, "--state", str(tmp_path / name)], network=network)
+
+    settings = [word for word in small_run() if word != "--no-audit"]
+    settings += ["--data", corpus(tmp_path / "corpus"), "--admit", "earned", "--audit"]
+    server = start(home, "server", "host", *settings, *key, "--public-name", internet.addresses[0], "--skip-check")
+    server.wait("the join command", lambda: f"atoll node {url}" in server.out.read_text())
+
+    node = "node", url, "--device", "cpu", "--log", "plain"
+    small = start(abroad, "small", *node, "--device-memory", "100kB")
+    assert small.ended(START) == 7
+    assert not small.all("queued") + small.all("ticket")
+
+    stop = Process(here, "stop", ["run", "stop", f"@{server.state}/address", *key, "--yes"], network=home)
+    assert stop.ended(START) == 0, stop.story()
+    late = start(abroad, "late", *node)
+    assert late.ended(START) == 0
+    assert late.last("exit")["finished"]
+    assert "the run is over" in late.out.read_text()
 
 
 def unprotected(page):

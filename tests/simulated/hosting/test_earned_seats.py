@@ -1,15 +1,19 @@
 """Servers, an auditor with given verdicts, and strangers that ask for seats. Nothing is trained."""
 
 import asyncio
+from collections import Counter
 from functools import partial
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from blake3 import blake3
 
+from atoll.protocol.audit import auditor
 from atoll.protocol.audit.gate import Attendance, Gate
 from atoll.protocol.audit.keeper import AuditKeeper
 from atoll.protocol.audit.records import Activity, FailedAudit, TrackRecord
-from atoll.protocol.base.errors import ManifestError, TicketRefused, UsageError
+from atoll.protocol.base.errors import ManifestError, RunOver, TicketRefused, UsageError
 from atoll.protocol.membership import newcomers
 from atoll.protocol.membership.admission import TicketAdmission
 from atoll.protocol.membership.newcomers import Wait
@@ -46,7 +50,9 @@ class Run:
         self.servers = [server.peer_id for server in servers]
         self.private, self.public = invitations(self.manifest, servers)
         self.files, self.admissions, self.keepers, self.gates, self.places, self.errors = {}, {}, {}, {}, {}, {}
-        self.inside = set()
+        self.inside, self.staying = set(), set()
+        self.newest = None
+        """The commit that the servers see."""
         for number, server in enumerate(servers):
             self.network.host(f"server{number}", peer_id=server.peer_id).run(partial(self._serve, number, server))
         for number in range(founders):
@@ -61,6 +67,7 @@ class Run:
     async def _join(self, name, transport, signer, role, invitation):
         file, events = self.files.setdefault(name, MemoryFile()), partial(self._note, name)
         self.admissions[name] = TicketAdmission(transport, signer, self.manifest, self.servers, file, events)
+        self.admissions[name].awaits_extension = name in self.staying
         await self.admissions[name].join(role, invitation, 60.0)
         if role in ("bootstrap", "observer"):
             log = PhaseLog(self.manifest, signer)
@@ -69,7 +76,7 @@ class Run:
 
     async def _serve(self, number, signer, transport):
         async def look():
-            return Attendance([signer_of(name).peer_id for name in self.inside], None)
+            return Attendance([signer_of(name).peer_id for name in self.inside], self.newest)
 
         name = f"server{number}"
         await self._join(name, transport, signer, "bootstrap", None)
@@ -87,7 +94,7 @@ class Run:
                         await self.keepers[name].publish([Activity()])
                     await asyncio.sleep(30.0)
                     transport.admission.check()
-            except TicketRefused as error:
+            except (TicketRefused, RunOver) as error:
                 self.inside.discard(name)
                 self.errors[name] = error
 
@@ -188,6 +195,62 @@ async def test_an_idle_newcomer_is_told_why_it_has_lost_its_seat(run):
     assert run.strangers == {"b"}
 
 
+@in_a_run({"IDLE_AFTER": 60.0, "WASTED_AFTER": 30.0, "IDLE_ROUNDS": 0})
+async def test_a_wasted_seat_costs_its_network_an_hour_but_its_holder_gets_a_second_try(run):
+    await line_up(run, "a", "twin", origins=["10.0.0.1", "10.0.0.2"])
+    await asyncio.sleep(80)
+    assert run.strangers == set()
+    assert run.places["twin"]["reason"] == Wait.NETWORK.value
+    run.start("a", origin="10.0.0.1")
+    await asyncio.sleep(15)
+    assert run.strangers == {"a"}
+    await asyncio.sleep(90)
+    run.start("a", origin="10.0.0.1")
+    await asyncio.sleep(15)
+    assert run.strangers == set()
+    assert run.places["a"]["seconds"] > 3000
+
+
+@in_a_run()
+async def test_the_line_ends_with_the_run_except_for_those_that_await_an_extension(run):
+    run.staying.add("c")
+    await line_up(run, "a", "b", "c")
+    run.newest = SimpleNamespace(chunks=(), outer_step=run.manifest.outer_steps)
+    await run.judge("a", passes=True)
+    assert run.strangers == {"a"}
+    assert isinstance(run.errors.pop("b"), RunOver)
+    assert run.places["c"]["reason"] == Wait.FINISHED.value
+    run.newest = None
+    await asyncio.sleep(15)
+    assert run.strangers == {"a", "c"}
+
+
+@in_a_run()
+async def test_the_auditor_draws_a_newcomer_far_more_often_than_an_invited_member(run):
+    await line_up(run, "a")
+    names = ["founder0", "founder1", "a"]
+    seal = SimpleNamespace(members=[SimpleNamespace(peer=signer_of(name).peer_id) for name in names])
+    audited = auditor._Round(SimpleNamespace(seal=seal), None, {}, dict.fromkeys(range(3), 100))
+    drawing = auditor.Auditor(run.keepers["auditor"], None, None)
+    drawing._allowance.begin(run.manifest, 0)
+
+    def draws(manifest):
+        with mock.patch.object(auditor, "can_judge"):
+            return Counter(names[drawing._choose(manifest, audited, None)] for _ in range(300))
+
+    earned = draws(run.manifest)
+    assert earned["a"] > 200
+    assert set(earned) == set(names)
+    assert draws(run.manifest.replace(access={"admit": "ticket"}))["a"] < 150
+
+
+@in_a_run()
+async def test_a_request_in_line_reads_no_badges(run):
+    await line_up(run, "a", "b")
+    with mock.patch.object(run.admissions["server0"].book, "strangers", pytest.fail):
+        assert run.gates["server0"].ask(run.admissions["b"]._claim, "10.0.1.1").place == 1
+
+
 @in_a_run()
 async def test_members_return_without_waiting_also_by_the_public_invitation_or_without_a_server(run):
     await line_up(run, "a", "b", "c")
@@ -246,6 +309,18 @@ async def test_two_servers_give_one_seat_and_either_can_go_on_alone(run):
     await asyncio.sleep(70)
     assert run.strangers == {"a", "b"}
     assert run.admissions["b"].own_badge.granter == run.network.hosts[second].peer_id
+
+
+@in_a_run(servers=(BOOTSTRAP, SECOND))
+async def test_a_stranger_that_does_not_reach_the_server_in_charge_is_told_so(run):
+    await line_up(run, "a", "b")
+    assert (run.places["b"]["place"], run.places["b"]["reason"]) == (1, Wait.QUARTER.value)
+    cut = run.network.cut("b", [min(run.gates, key=lambda name: run.network.hosts[name].peer_id)])
+    await run.judge("a", passes=True)
+    assert run.places["b"]["reason"] == Wait.ELSEWHERE.value
+    cut.heal()
+    await asyncio.sleep(30)
+    assert run.strangers == {"a", "b"}
 
 
 @in_a_run()

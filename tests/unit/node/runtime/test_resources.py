@@ -1,6 +1,7 @@
 """The check of a machine against a run's needs, and the findings of ``atoll doctor``."""
 
 import asyncio
+import contextlib
 import json
 import socket
 from types import SimpleNamespace
@@ -94,11 +95,29 @@ def test_a_small_disk_warns_and_a_full_one_refuses_only_a_new_node(manifest, mac
 def test_a_node_refuses_in_one_line_unless_it_is_told_to_try(manifest, machine, tmp_path):
     machine.memory, events = GB, []
     store = SimpleNamespace(vectors=Vectors(tmp_path / "store"))
-    log = SimpleNamespace(write=lambda event, **fields: events.append(event))
+    log = SimpleNamespace(peer="node", write=lambda event, **fields: events.append(event))
     with pytest.raises(ResourceError, match=r"^the node needs about [^\n]* 1\.0 GB are available[^\n]*--skip-check$"):
         asyncio.run(resources.check_resources(NodeOptions("", device="cpu"), manifest, store, log))
     asyncio.run(resources.check_resources(NodeOptions("", device="cpu", skip_check=True), manifest, store, log))
     assert (events, store.vectors.on_disk) == (["resources", "warning"], set(ROLES))
+
+
+@pytest.mark.parametrize(
+    ("free", "options", "is_refused"),
+    [
+        ([2], {}, True),
+        ([2], {"skip_check": True}, False),
+        ([2], {"hours": "22-6"}, False),  # The card is large, and may be free then.
+        ([40, 2], {}, False),
+        ([6] * 4, {}, False),
+    ],
+)
+def test_a_stranger_is_refused_before_it_waits_if_no_use_of_its_cards_fits(
+    manifest, machine, tmp_path, monkeypatch, free, options, is_refused
+):
+    monkeypatch.setattr(resources, "survey_devices", lambda: gpus(*free))
+    with pytest.raises(ResourceError, match=r"cuda:0.*--skip-check") if is_refused else contextlib.nullcontext():
+        asyncio.run(resources.check_before_waiting(NodeOptions("", device="cuda", **options), manifest, tmp_path))
 
 
 def test_only_the_configuration_is_downloaded_before_the_check(monkeypatch, tmp_path):
@@ -202,7 +221,7 @@ def test_a_missing_gpu_is_not_blamed_on_ram_and_stops_an_island(manifest, machin
     machine.memory = GB
     monkeypatch.setattr(resources, "survey_devices", Survey)
     store = SimpleNamespace(vectors=Vectors(tmp_path / "store"))
-    log = SimpleNamespace(write=lambda *event, **fields: None)
+    log = SimpleNamespace(peer="node", write=lambda *event, **fields: None)
 
     def check(device, **island):
         return asyncio.run(resources.check_resources(NodeOptions("", device=device), manifest, store, log, **island))

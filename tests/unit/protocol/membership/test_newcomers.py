@@ -2,6 +2,7 @@
 
 import pytest
 
+from atoll.protocol.diloco.robust import counted_within
 from atoll.protocol.membership import waiting_line
 from atoll.protocol.membership.newcomers import (
     Admit,
@@ -9,6 +10,7 @@ from atoll.protocol.membership.newcomers import (
     Newcomer,
     Situation,
     Wait,
+    has_wasted_seat,
     is_protected,
     may_enter,
     why_lapsed,
@@ -41,11 +43,22 @@ def situation(trusted, claims, **more):
         ([], [], {"is_settled": False}, Wait.STARTING),
         ([], [], {"is_running": False}, Wait.PAUSED),
         ([], [], {"is_running": False, "is_stopped": True}, Wait.STOPPED),
+        ([], [], {"is_finished": True}, Wait.FINISHED),
         ([], [0], {"returning": 2}, Wait.QUARTER),
     ],
 )
 def test_who_may_enter(trusted, claims, more, verdict):
     assert may_enter(situation(trusted, claims, **more)) is verdict
+
+
+@pytest.mark.parametrize("trusted", [[100] * 3, [100] * 9, [10] * 5 + [100] * 4, [10] * 10 + [100] * 9])
+def test_newcomers_that_raise_their_claims_once_they_are_in_weigh_at_most_a_quarter(trusted):
+    claims = []
+    while isinstance(may_enter(situation(trusted, claims)), Admit):
+        claims.append(min(trusted))
+    tokens = [*trusted, *[8 * max(trusted)] * len(claims)]
+    weights = counted_within(tokens, [1] * len(tokens))
+    assert 0 < sum(weights[len(trusted) :]) <= sum(weights) / 4
 
 
 def test_a_run_is_unprotected_while_newcomers_fill_its_quorum():
@@ -69,6 +82,19 @@ def test_a_run_is_unprotected_while_newcomers_fill_its_quorum():
 )
 def test_when_a_seat_lapses(times, has_auditor, lapse):
     assert why_lapsed(Newcomer(**times), has_auditor=has_auditor) is lapse
+
+
+@pytest.mark.parametrize(
+    ("times", "is_wasted"),
+    [
+        ({"idle_for": HOUR, "idle_rounds": 3}, True),
+        ({"idle_for": 0.9 * HOUR, "silent_for": 300, "idle_rounds": 3}, True),  # It left just in time.
+        ({"idle_for": 8 * HOUR, "silent_for": 8 * HOUR - 60, "idle_rounds": 100}, False),
+        ({"idle_for": 6 * HOUR}, False),  # No round has needed it.
+    ],
+)
+def test_when_a_seat_was_wasted(times, is_wasted):
+    assert has_wasted_seat(Newcomer(**times)) is is_wasted
 
 
 def test_addresses_are_grouped_by_network():
