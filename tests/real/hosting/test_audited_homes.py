@@ -1,6 +1,8 @@
 """The README's run defends itself: its server removes a node behind NAT that sends noise, without any command."""
 
+import contextlib
 import json
+import os
 import shutil
 import sys
 
@@ -13,15 +15,16 @@ from atoll.protocol.base.errors import Removed
 from ..harness import Process, place
 from ..namespaces import Internet
 
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+WHOLE_RUN = 2400.0
+
 pytestmark = [
     pytest.mark.real,
     pytest.mark.hub,
     pytest.mark.long,
     pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs network namespaces"),
+    pytest.mark.timeout(2 * WHOLE_RUN),
 ]
-
-MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-WHOLE_RUN = 2400.0
 
 
 def test_the_readmes_server_removes_a_node_that_sends_noise(tmp_path, monkeypatch):
@@ -41,10 +44,22 @@ def test_the_readmes_server_removes_a_node_that_sends_noise(tmp_path, monkeypatc
         pytest.skip(str(error))
 
 
+@contextlib.contextmanager
+def on_core(index):
+    """Confine the processes that start in the block to one core."""
+    cores = sorted(os.sched_getaffinity(0))
+    os.sched_setaffinity(0, {cores[index]})
+    try:
+        yield
+    finally:
+        os.sched_setaffinity(0, cores)
+
+
 def scenario(internet, here, model, data):
     def start(host, name, *words, module="atoll"):
         words = [*words, "--state", str(here.folder / name)]
-        return Process(here, name, words, network=internet.names[host], module=(module,))
+        with on_core(0 if name == "server" else -1):  # A real server does not share its CPU with the nodes.
+            return Process(here, name, words, network=internet.names[host], module=(module,))
 
     url = f"http://{internet.addresses[0]}:8080"
     readme = "--model", str(model), "--lora", "8", "--data", str(data)
