@@ -49,7 +49,8 @@ def how_to_update() -> str:
     extra = "tested" if _installed().get("torch") == TESTED_TORCH else "tested-except-torch"
     # pip skips a new commit with the same version number unless it is forced. The second command sets the dependencies.
     commands = f"{install} --force-reinstall --no-deps URL && {install} 'atoll[{extra}] @ URL'"
-    return f"run `{commands}` with the URL from the run's install command, which keeps your build of PyTorch"
+    source = "the URL from the run's install command, or file:///PATH/atoll.zip"
+    return f"run `{commands}` with {source}. This keeps your build of PyTorch"
 
 
 def hf(arguments: str) -> str:

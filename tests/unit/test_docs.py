@@ -86,6 +86,11 @@ def test_the_pages_that_files_mention_exist():
     assert [line for line in found if not (TREE / line.rpartition(":")[2]).exists()] == []
 
 
+def test_no_install_command_has_a_placeholder_that_looks_like_a_url():
+    command = re.compile(r"\b(?:install|docker build|git clone) .*\bexample\.(?:org|com)\b.*")
+    assert [line for page in documents() for line in command.findall(page.read_text("utf-8"))] == []
+
+
 def check(line, is_whole):
     """Parse a command without running it. Unless it ``is_whole``, check only the names of its options."""
     words = shlex.split(line.replace("--commit ID", "--commit " + "0" * 64), comments=True)[1:]

@@ -76,7 +76,7 @@ def test_an_update_forces_only_atoll_itself_and_keeps_a_special_torch(home, monk
         "pipx runpip atoll install 'atoll[tested-except-torch] @ URL'",
     ]
     guide = (ROOT / "docs/volunteer.md").read_text()
-    assert all(command.replace("URL", "git+https://example.org/atoll.git") in guide for command in commands)
+    assert all(command in guide for command in commands)
     monkeypatch.setattr(installation, "_installed", lambda: {"torch": TESTED_TORCH})
     assert "'atoll[tested] @ URL'" in how_to_update()
     (home / "entrypoint").touch()
