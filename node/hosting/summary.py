@@ -101,7 +101,8 @@ class Summary:
         online = f"Watch it at {fields['url']}" if fields["url"] else "It trains"
         if not os.isatty(1) and fields["address"] not in join:  # Scripts search the output or a service's log for it.
             blocks.append([f"Address: {fields['address']}"])
-        blocks.append([f"{online} once {self._needed} or more volunteers run:", _install(fields), join])
+        blocks.append(self._how_to_pass_atoll_on(fields))
+        blocks.append([f"{online} once {self._needed} or more volunteers run:", *self._install(fields), join])
         return [line for line in paragraphs(blocks) if line]
 
     def lines(self, fields: dict[str, Any]) -> list[str]:
@@ -112,7 +113,8 @@ class Summary:
             [self._subject()],
             ["Its web page:", fields["url"]] if fields["url"] else [],
             self._from_home(fields["url"]),
-            ["Volunteers run:", _install(fields), fields["join"]],
+            self._how_to_pass_atoll_on(fields),
+            ["Volunteers run:", *self._install(fields), fields["join"]],
             *self._tasks(fields, is_brief=False),
             [self._precautions()],
         ]
@@ -140,6 +142,20 @@ class Summary:
             return f"Training {model}, on {named[data.source]}"
         count = f" ({several(data.count, 'file')})" if data.count else ""
         return f"Training {model}, on {', '.join(names)}{count}"
+
+    def _how_to_pass_atoll_on(self, fields: dict[str, Any]) -> list[str]:
+        if fields["install_tested"] or self._is_local:
+            return []
+        # The folder itself may hold the owner's key and the data, which `git archive` leaves out.
+        return ["Send volunteers atoll.zip (in a clone: git archive -o atoll.zip HEAD), or give --install URL."]
+
+    def _install(self, fields: dict[str, Any]) -> list[str]:
+        """Return the command with which volunteers install atoll, if they need one."""
+        if fields["install_tested"]:
+            return [fields["install_tested"]]
+        if self._is_local:
+            return []
+        return ["pip install ./atoll.zip" if has_own_loop(self.manifest) else "pipx install './atoll.zip[tested]'"]
 
     def _short_join(self, fields: dict[str, Any]) -> str:
         """Return the command with the page's URL, if volunteers can reach the page and need nothing else."""
@@ -298,10 +314,6 @@ class Summary:
         # SSH gets through neither the router nor the tunnel.
         host = socket.gethostname() if self.options.upnp or self.options.has_tunnel else self.public.name
         return shlex.quote(f"{getpass.getuser()}@{host}")
-
-
-def _install(fields: dict[str, Any]) -> str:
-    return fields["install_tested"] or "pipx install 'atoll[tested] @ git+URL'    # name your URL with --install"
 
 
 def paragraphs(blocks: list[list[str]]) -> list[str]:

@@ -11,7 +11,9 @@ import pytest
 
 from atoll.__main__ import run
 from atoll.bootstrap.watch import monitor_events
+from atoll.monitoring import recruiting
 from atoll.node.commands import host_steps
+from atoll.node.hosting.summary import Summary
 from atoll.node.monitor import command_warnings
 from atoll.node.planning.live import report
 from atoll.node.planning.live.tuning import tune
@@ -85,6 +87,27 @@ def check_commands(say, options):
 def test_a_new_run_fits_a_screen_with_all_its_warnings(say, kind):
     corpus(Path("corpus"))
     check_commands(say, RUNS[kind])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("is_local", "options", "install"),
+    [
+        (False, "", "pipx install './atoll.zip[tested]'"),
+        (False, "--verbose", "pipx install './atoll.zip[tested]'"),
+        (False, "--install https://example.org/a.zip", "pipx install 'atoll[tested] @ https://example.org/a.zip'"),
+        (True, "", None),
+    ],
+)
+def test_a_host_without_a_source_url_says_once_how_to_pass_atoll_on(say, monkeypatch, is_local, options, install):
+    monkeypatch.setattr(recruiting, "_own_source", lambda: None)
+    monkeypatch.setattr(Summary, "_is_local", is_local)
+    corpus(Path("corpus"))
+    hosted = say(f"host --preset demo --data corpus {options}")
+    assert re.findall(r"pipx install .*", hosted) == ([install] if install else [])
+    assert hosted.count("git archive -o atoll.zip HEAD") == ("atoll.zip" in (install or ""))
+    if options != "--verbose":
+        check_screen(hosted)
 
 
 @pytest.mark.slow
