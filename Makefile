@@ -170,6 +170,22 @@ pictures: $(STAMP) ## remake the pictures of the web page and of the demo from r
 	@set -ex; out=$$(mktemp -d); trap 'rm -rf "$$out"' EXIT; \
 	$(BIN)/atoll swarm --out "$$out/run"; cp "$$out/run/loss.png" docs/img/swarm.png
 
+# Sphinx repeats no warning for a page that it has kept, so every build starts afresh.
+.PHONY: docs
+docs: $(VENV)/.atoll-docs ## build the searchable manual in build/manual; any warning is an error
+	rm -rf build/manual
+	$(BIN)/python -m sphinx --quiet --fail-on-warning --fresh-env --conf-dir docs/site --doctree-dir build/doctrees \
+	    . build/manual
+	@echo "atoll: open build/manual/index.html"
+
+# Naming the extra would install atoll again, under the tests that .ci/run has running at the same time.
+DOCS_EXTRA := import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["optional-dependencies"]["docs"])
+
+$(VENV)/.atoll-docs: $(STAMP)
+	$(BIN)/python -m pip install --disable-pip-version-check --quiet --no-compile -c "$(LOCK)" \
+	    $$($(BIN)/python -c '$(DOCS_EXTRA)')
+	touch $@
+
 .PHONY: lint
 lint: $(STAMP) ## check the style and the formatting with ruff
 	$(BIN)/ruff check .
