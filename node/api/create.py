@@ -76,28 +76,33 @@ def create_run(
 ) -> Manifest:
     """Write and sign the manifest of a new run that starts from the model's current weights, and return it.
 
-    The weights go into a folder beside the manifest, ``run.files`` for ``run.toml``. Start the run with
-    ``atoll host --manifest run.toml``, which serves them and prints the address for :func:`atoll.join`.
+    The weights go into a folder that has to stay beside the manifest, ``run.files`` for ``run.toml``. Start the run
+    with ``atoll host --manifest run.toml``, which serves them and prints the address for :func:`atoll.join`.
 
     Args:
         model: The module to train. It is not changed.
         path: Where to write the manifest.
         key: The owner's key file, which is created if it does not exist.
         name: The run's name. The default is the name of the file.
-        inner_steps: The optimizer steps of a peer between two averages of the same weights.
+        inner_steps: The least optimizer steps of a peer between two averages of the same weights. It keeps training
+            while the group forms. With ``peers`` and ``batch_size``, a round is due after the samples of so many steps.
         rounds: The number of times that every weight is averaged. With ``peers`` and ``batch_size``, the run ends
             after the samples of so many rounds instead, and has fewer rounds if slow links make them longer.
         batch_size: The typical samples in one step of one peer. It sizes the first leases of the sampler, and caps a
-            contribution's weight at that of eight rounds, or 32 with ``peers``. Without it, the cap is practically off.
-        peers: The number of peers that you expect. Giving it turns on robust merging (docs/spec/dishonest-members.md).
-            Those present then divide ``peers`` times ``batch_size`` by speed, as ``Run.batch_size`` tells them.
-        quorum: The number of peers that a round needs. The default is a third of ``peers``, from 2 to 9.
+            contribution's weight at that of eight rounds. With ``peers``, the cap is 32 rounds, or two rounds of all
+            peers if that is more. Without ``batch_size``, the cap is practically off.
+        peers: The number of peers that you expect. Giving it turns on robust merging (docs/spec/dishonest-members.md),
+            which a run with strangers needs. Those present then divide ``peers`` times ``batch_size`` by speed, as
+            :attr:`Run.batch_size` tells them.
+        quorum: The number of peers that a round needs. The default is a third of ``peers``, from 2 to 9, or else 2.
         codec: How updates are compressed. Buffers and small parameters are sent as float32 with every codec.
         fragments: The number of parts of the model that are averaged in turn.
         overlap: The steps that a peer may take while a round is running. By default there is no limit in a run with
             ``peers`` and ``batch_size``, and other runs pause.
         settings: Further manifest fields by table, such as ``{"outer": {"lr": 0.5}}``; see docs/reference/manifest.md.
-            They take precedence over the arguments above.
+            The tables are ``round``, ``outer``, ``codec``, ``state`` and ``access``, and a sample counts as one token.
+            These fields take precedence over the arguments above. Their defaults are those of a hosted run
+            (docs/reference/planner.md), unless you turn off ``access.steerable`` to admit older nodes.
         share_frozen: Whether the run also distributes frozen parameters and other tensors that are not averaged. Turn
             it off if every peer loads them by itself, as with a pretrained base model. The run then keeps
             a fingerprint of the frozen parameters, and refuses a peer that has others.

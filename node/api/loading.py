@@ -32,6 +32,8 @@ def load(
     """Load the newest global weights of a run into ``model``, and return their outer step.
 
     The caller takes no part in the run. A peer that trains or an archive has to be online to send the weights.
+    Otherwise, and before the first outer step, the call fails after ``timeout``. When all peers have left, use
+    ``atoll export`` on the state folder of one.
 
     Args:
         address: The URL of the run's page, the run address, or ``@FILE``.

@@ -131,6 +131,7 @@ def join(
             size of the model.
         seed: The seed of the peer's own random choices. For PyTorch's, see :attr:`Run.seed`.
         log: ``plain`` prints what the peer does on standard error, and ``json`` prints its events on standard output.
+            ``quiet`` prints neither.
         on_commit: A callback for :meth:`Run.on_commit`.
         distributed: Whether all ranks of an initialised ``torch.distributed`` form one peer. Every rank then has to
             make the same calls to atoll in the same order.
@@ -138,7 +139,8 @@ def join(
         on_load: A callback for :meth:`Run.on_load`.
 
     Raises:
-        AtollError: An argument is invalid, the run does not answer, or the model differs from the run's.
+        AtollError: An argument is invalid, the run does not answer, or the model differs from the run's. The message
+            then has the name and the shape of the first tensor that differs.
     """
     seconds = check_arguments(address, timeout, log)
     if client and (listen or announce or upnp):
@@ -349,11 +351,13 @@ class Run:
     def step(self, samples: int = 1, *, loss: SupportsFloat | None = None, tokens: int | None = None) -> None:
         """Count one optimizer step, and exchange weights with the run when a round needs that.
 
-        The call waits while a round without overlap is running, while the run is paused, and when this peer has used up
-        its lease because too few peers are present. After the end of the run it only restores the final weights. If the
-        weights have become non-finite, it drops the steps since the last exchange, reloads the weights and issues a
-        ``RuntimeWarning``. It also warns of changes to the model that are not averaged, of steps that undo an average,
-        and of batches that another peer trains on too.
+        The call waits while a round without overlap is running, while the run is paused, and when this peer has trained
+        about two rounds ahead because too few peers are present. After the end of the run it only restores the final
+        weights.
+
+        If the weights have become non-finite, it drops the steps since the last exchange, reloads the weights and
+        issues a ``RuntimeWarning``. It also warns of changes to the model that are not averaged, of steps that undo an
+        average, and of batches that another peer trains on too.
 
         Args:
             samples: The number of samples in the step, on this rank. It determines this peer's weight in the average.
@@ -390,7 +394,7 @@ class Run:
         Under ``torch.distributed``, the values of rank 0 count, and the other ranks need not make the call.
 
         Raises:
-            UsageError: A value is not one number, a name is invalid, or the run has too many metrics.
+            UsageError: A value is not one number, a name is invalid, or the run has more than 64 names.
         """
         if self._is_closed:
             raise UsageError("log() cannot be used after leaving the run; call it inside the `with` block")
