@@ -47,7 +47,7 @@ jobs:
           {"python": "3.11", "versions": "locked", "steps": "real"},
           {"python": "3.11", "versions": "locked", "steps": "simulated churn"},
           {"python": "3.11", "versions": "locked", "steps": "other"},
-          {"python": "3.11", "versions": "locked", "steps": "lint types package"}
+          {"python": "3.11", "versions": "locked", "steps": "lint types docs package"}
           ]') }}
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1

@@ -35,6 +35,10 @@ jobs:
             dist
             notes.md
           if-no-files-found: error
+      - run: make docs
+      - uses: actions/upload-pages-artifact@fc324d3547104276b827a68afc52ff2a11cc49c9 # v5.0.0
+        with:
+          path: build/manual
 
   images:
     name: image for ${{ matrix.build }}
@@ -110,3 +114,18 @@ jobs:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
         run: gh release create "$GITHUB_REF_NAME" dist/* --verify-tag --title "atoll ${GITHUB_REF_NAME#v}" --notes-file notes.md
+
+  manual:
+    needs: publish
+    if: vars.PUBLISH_MANUAL == 'true'
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    permissions:
+      pages: write
+      id-token: write
+    environment:
+      name: github-pages
+      url: ${{ steps.deploy.outputs.page_url }}
+    steps:
+      - id: deploy
+        uses: actions/deploy-pages@cd2ce8fcbc39b97be8ca5fce6e763baed58fa128 # v5.0.0
