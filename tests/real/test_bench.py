@@ -24,6 +24,11 @@ TINY = {
     "api_hivemind": ("--rounds 2", ""),
     "api_step": ("--parameters 1000 --steps 5", ""),
     "api_trainer": ("--rounds 1 --inner-steps 2", ""),
+    "audits": (
+        "--seeds 1 --rounds 2 --case AdamW",
+        "from concurrent.futures import ThreadPoolExecutor; bench.ProcessPoolExecutor = lambda *_: ThreadPoolExecutor(1); "
+        "bench.ROUNDS, bench.CONDUCTS = 2, ['noise']",
+    ),
     "codec_levels": ("--rounds 1 --only int8", "bench.STEPS = 2"),
     "codec_loss": ("--seeds 1", "bench.CASES = {name: bench.Trial(peers=3, rounds=2) for name in bench.CASES}"),
     "codecs": ("--elements 1048576 --threads 1 --seconds 0.001 --codecs int8 --implementations numba", ""),
@@ -39,6 +44,12 @@ TINY = {
         "part = bench.first_screen; facts, everyday = part.read_set('shop'); "
         "facts = [replace(fact, answer='Yes.', questions=[*'abcdefgh']) for fact in facts[:2]]; "
         "part.MODEL, part.read_set = MODEL, lambda _: (facts, everyday[:2])",
+    ),
+    "finetune handbook": (
+        "",
+        "part = bench.first_screen; facts, everyday = part.read_set('shop'); "
+        "part.MODEL, part.read_set = MODEL, lambda _: (facts[:2], everyday[:2]); "
+        "part.varied_chats = lambda chats=part.varied_chats: chats()[:10]",
     ),
     "finetune varied": (
         "",
@@ -91,6 +102,7 @@ TINY = {
         "bench.cases_of = lambda options, cases=bench.cases_of: cases(options)[:1]",
     ),
     "reduction": ("--peers 3 --params 300000 --repeats 1", 'bench.CLOSEST["int8"] = ["uniform8"]'),
+    "seats": ("--rounds 2", ""),
     "simulated_gpu memory": ("", "bench.compare_memory = lambda at, rows=bench.compare_memory: [next(rows(at))]"),
     "simulated_gpu step": ("", "bench.compare_steps = lambda at, rows=bench.compare_steps: [next(rows(at))]"),
     "stage_learning": ("--preset tiny --steps 2 --context 16 --scored 64", ""),

@@ -16,6 +16,7 @@ from atoll.node.swarm.template import fitted, template
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.toml_writer import toml_value
 from atoll.protocol.rules.manifest_sections import TuningSection
+from atoll.protocol.rules.tables.audit_section import AuditSection
 
 PEER = "12D3KooWEf4pGWFL3233RVpMdZF32GuJjH7D7JWxJkCqX7qxVgxq"
 NEW = "manifest new --force"
@@ -86,6 +87,7 @@ def test_values_are_read_by_the_type_of_their_field(line, value):
 def test_every_field_takes_its_own_value_or_is_computed():
     tables = new_manifest(data="private", stages={"count": 2}, digest=False).model_dump()
     tables["tuning"] = TuningSection().model_dump()
+    tables["audit"] = AuditSection().model_dump()
     for key in manifest_fields().keys() - COMPUTED:
         table, _, name = key.rpartition(".")
         if (value := (tables[table] if table else tables).get(name)) is not None:

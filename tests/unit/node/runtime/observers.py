@@ -20,6 +20,7 @@ class ObserverSession:
         self.manifest, self.phase, self.folder, self.events = manifest, Phase.first_of(manifest), folder, []
 
     transport, bootstrap = SimpleNamespace(offload_writing=asyncio.to_thread), list
+    audits = None
 
     def event(self, event, **fields):
         self.events.append(fields["message"] if event == "warning" else tuple(fields.values()))

@@ -83,7 +83,7 @@ class Exports:
         session.store = SimpleNamespace(vectors=Vectors())
         monkeypatch.setattr(exporter.checkpoint, "save", self._save)
         monkeypatch.setattr(exporter, "LEAVING", 0.05)
-        session.folder = session.phase = None
+        session.folder = session.phase = session.audits = None
         monkeypatch.setattr(exporter, "credits_at", lambda *_: Credits())
         self.told = asyncio.Event()
         self.exporter = exporter.Exporter(cast(Any, session), Path("unused"))

@@ -9,7 +9,7 @@ import pytest
 from atoll.protocol.audit.allowance import SHARE, Allowance
 from atoll.protocol.wire.messages import Span
 
-from .test_statements import MANIFEST, body, member
+from .commits import MANIFEST, body, member
 
 ROUNDS = 2000
 MEMBERS = 8
