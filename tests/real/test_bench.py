@@ -26,8 +26,8 @@ TINY = {
     "api_trainer": ("--rounds 1 --inner-steps 2", ""),
     "audits": (
         "--seeds 1 --rounds 2 --case AdamW",
-        "from concurrent.futures import ThreadPoolExecutor; bench.ProcessPoolExecutor = lambda *_: ThreadPoolExecutor(1); "
-        "bench.ROUNDS, bench.CONDUCTS = 2, ['noise']",
+        "from concurrent.futures import ThreadPoolExecutor; "
+        "bench.ProcessPoolExecutor = lambda *_: ThreadPoolExecutor(1); bench.ROUNDS, bench.CONDUCTS = 2, ['noise']",
     ),
     "codec_levels": ("--rounds 1 --only int8", "bench.STEPS = 2"),
     "codec_loss": ("--seeds 1", "bench.CASES = {name: bench.Trial(peers=3, rounds=2) for name in bench.CASES}"),
