@@ -12,7 +12,7 @@ from atoll.node.data.schedule import MANY_EPOCHS
 from atoll.node.models.config import InnerConfig
 from atoll.node.organiser.steering.changes import revise, with_same_budget
 from atoll.node.planning.live import report
-from atoll.node.planning.live.ending import DECAY_ROUNDS
+from atoll.node.planning.live.ending import DECAY_ROUNDS, Ending
 from atoll.node.planning.live.goal import Goal
 from atoll.node.planning.live.seats import connected_seats, seat_choices
 from atoll.node.planning.live.swarm import Swarm
@@ -122,6 +122,32 @@ def test_fewer_seats_gain_nothing_by_ending_after_the_date(monkeypatch):
     tuning = tuned(crowded, CROWD, 2 * DAY, step=int(0.86 * crowded.regular_steps))
     assert tuning.best.choice.max_group == crowded.round.max_group
     assert tuning.best.seconds_left <= 2 * DAY
+
+
+def test_a_slower_choice_does_not_seem_better_as_the_run_goes_on():
+    manifest = long_run()
+
+    def cost_of_half_the_speed(done):
+        tuning = tuned(manifest, EIGHT, 14 * (1 - done) * DAY, step=int(done * manifest.regular_steps))
+        slower = replace(tuning.current, speed=tuning.current.speed / 2, seconds_left=2 * tuning.current.seconds_left)
+        return tuning.ending.fit(slower).loss_cost
+
+    assert cost_of_half_the_speed(0.7) == pytest.approx(cost_of_half_the_speed(0.1), rel=0.005)
+
+
+def test_the_round_that_a_change_loses_counts_towards_the_date():
+    tuning = tuned(long_run(), EIGHT, 14 * DAY)
+    one_round = tuning.forecaster.round_seconds
+    assert tuning.ending.overruns(replace(tuning.current, seconds_left=14 * DAY - one_round / 2))
+    assert not tuning.ending.overruns(replace(tuning.current, seconds_left=14 * DAY - 2 * one_round))
+
+
+def test_the_batch_of_a_crowd_that_has_left_is_kept_if_a_smaller_one_would_end_late(monkeypatch):
+    first = long_run()
+    crowded = with_first(applied(tuned(first, CROWD, 14 * DAY))[0], first, monkeypatch)
+    assert tuned(crowded, EIGHT, 14 * DAY).is_deserted
+    monkeypatch.setattr(Ending, "overruns", lambda _, fitted: fitted.choice.nodes < crowded.round.nodes)
+    assert "round.nodes" not in tuned(crowded, EIGHT, 14 * DAY).values
 
 
 def test_a_full_server_seats_fewer_and_the_note_says_what_a_faster_one_gains():
