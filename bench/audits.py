@@ -95,7 +95,7 @@ def run_of_eight(seed: int, cheats: int, conduct: str) -> Row:
         swarm.add("auditor", trains=False)
         finish(swarm)
         named = swarm.failing()
-        transports = [swarm.life(name).peer.transport for name in members]
+        hosts = [swarm.network.hosts[name] for name in members]
         steps = [swarm.records()[name].failed[-1].outer_step for name in named]
         return {
             "loss": swarm.final_loss(),
@@ -105,7 +105,7 @@ def run_of_eight(seed: int, cheats: int, conduct: str) -> Row:
             "last_named_at": max(steps, default=0),
             "audits": len(swarm.audits),
             "compute": swarm.trainer.units * toy.model.context / swarm.commits[swarm.best.id].body.tokens,
-            "bytes": [transport.bytes_sent + transport.bytes_received for transport in transports],
+            "bytes": [host.bytes_sent + host.bytes_received for host in hosts],
         }
 
 
@@ -224,8 +224,10 @@ def run_honest(seed: int, name: str, rounds: int) -> Row:
     case = CASES[name]
     with scratch() as folder, mock.patch.object(allowance, "SHARE", 1.0):
         toy = Toy(folder, nodes=4, rounds=rounds, seed=seed, **case.flags(folder))
-        options = {"seed": seed, "toy": toy, "auditor_speed": 20.0, "log": False, "checked_means": 25} | case.swarm
-        swarm = AuditedSwarm(audited(toy.manifest), **options)
+        manifest = audited(toy.manifest)
+        swarm = AuditedSwarm(
+            manifest, seed=seed, toy=toy, auditor_speed=20.0, log=False, checked_means=25, **case.swarm
+        )
         for host in "p0", "p1", "p2", "p3", "auditor":
             swarm.add(host, trains=host != "auditor", **case.hosts.get(host, {}))
         finish(swarm, *([] if case.fault is None else [case.fault(swarm, random.Random(seed))]))

@@ -116,12 +116,13 @@ def measure(seed: int, rounds: int, name: str) -> Row:
         kind, manifest = (EarnedSwarm, earned(toy.manifest)) if is_earned else (AuditedSwarm, audited(toy.manifest))
         swarm = kind(manifest, seed=seed, toy=toy, log=False, checked_means=1000)
         attack = Attack(swarm, patience)
-        swarm.island_for = attack.island_for
+        swarm.island_for = attack.island_for  # type: ignore[method-assign]
         for number in range(FOUNDERS):
             swarm.add(f"f{number}")
         swarm.add("auditor", trains=False)
         finish(swarm, attack.run())
-        shares, entered, contributors = [], {}, set()
+        shares, contributors = [], set()
+        entered: dict[str, int] = {}
         for commit in swarm.chain(swarm.best.id):
             body = commit.body
             works = zip(body.seal.members, work_of(body, manifest), strict=True) if body.chunks else ()

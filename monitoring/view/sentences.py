@@ -27,6 +27,8 @@ from .model import AbortedRound, MonitorView, RunView
 ABORTS = 3
 """The aborted rounds in a row after which the page says so in place of the next round."""
 NAME_AUDITOR = "atoll run audit ADDRESS --key owner.key --auditor NAME"
+PLAIN_OBSTACLES = {"round.robust = false": "no robust merging", "round.check = false": "no checks of its averages"}
+"""Volunteers read these sentences, and do not know the names of settings."""
 
 
 def describe_run_progress(view: MonitorView) -> str:
@@ -127,7 +129,7 @@ def describe_audits(audits: Audits, names: Mapping[str, str], now: float, *, is_
         is_silent: The result of :func:`.judgements.is_auditor_silent`.
     """
     if audits.obstacle:
-        return f"Nobody audits this run, because it has {audits.obstacle}."
+        return f"Nobody audits this run, because it has {PLAIN_OBSTACLES.get(audits.obstacle, audits.obstacle)}."
     if not audits.auditor:
         return f"Nobody audits this run. The organiser can name an auditor with `{NAME_AUDITOR}`."
     short_id = f"…{audits.auditor[-6:]}"

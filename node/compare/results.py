@@ -39,6 +39,7 @@ SOURCES = (
     "protocol/codecs/**/*.py",
     "protocol/diloco/**/*.py",
     "protocol/rules/**/*.py",
+    "torch_kernels.py",
 )
 """Glob patterns of the source files that a simulated run's result depends on."""
 
@@ -61,6 +62,7 @@ REAL_SOURCES = (
     "bootstrap/**/*.py",
     "monitoring/**/*.py",
     "protocol/**/*.py",
+    "torch_kernels.py",
 )
 """Glob patterns of the source files that the result of a run with real nodes depends on."""
 

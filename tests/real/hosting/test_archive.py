@@ -92,6 +92,6 @@ def test_a_run_survives_in_its_archive(tmp_path):
         credits = answer("verify", str(second.state), "--no-replay")["credits"]
         assert {one["name"]: one["tokens"] for one in credits}["first"] == report["tokens"]
         card = read_weights(second.state).provenance
-        assert credits == [
-            {"peer": peer, "name": card.contributors[peer], "tokens": n} for peer, n in card.credits.items()
+        assert [(one["peer"], one["name"], one["tokens"]) for one in credits] == [
+            (peer, card.contributors[peer], n) for peer, n in card.credits.items()
         ]

@@ -182,10 +182,10 @@ def test_a_new_auditor_does_not_inherit_the_last_ones_report():
     ("signed", "words"),
     [
         (auditable(), "can name an auditor with `atoll run audit ADDRESS"),
-        (auditable(round={"check": False}), "because it has round.check = false."),
+        (auditable(round={"check": False}), "because it has no checks of its averages."),
         (auditable().replace(protocol=9), "because it has protocol 9."),
         (auditable().replace(access={"steerable": False}), "because it has access.steerable = false."),
-        (manifest(), "because it has round.robust = false."),
+        (manifest(), "because it has no robust merging."),
     ],
 )
 def test_a_run_without_an_auditor_says_why(signed, words):
