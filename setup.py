@@ -7,6 +7,7 @@ is then a plain path entry that type checkers and editors understand.
 """
 
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from setuptools import find_packages, setup
 
@@ -20,4 +21,6 @@ for name in ("protocol", "monitoring", "node", "bootstrap"):
     packages += [f"atoll.{name}", *(f"atoll.{name}.{inner}" for inner in find_packages(name))]
     package_dir[f"atoll.{name}"] = name
 
-setup(packages=packages, package_dir=package_dir)
+# setuptools never empties ./build. An update from the same folder would install the modules that it has removed.
+with TemporaryDirectory(prefix="atoll-build-") as build_folder:
+    setup(packages=packages, package_dir=package_dir, options={"build": {"build_base": build_folder}})

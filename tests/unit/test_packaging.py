@@ -86,6 +86,9 @@ def test_a_wheel_holds_all_packages_and_their_data(links: str, tmp_path: Path, m
     for package in PACKAGES:
         link = tmp_path / "src/atoll" / package
         (link.symlink_to if links == "symlinks" else link.write_text)(f"../../{package}")
+    # An earlier installation from this folder has left a module that has since been removed.
+    (tmp_path / "build/lib/atoll/node").mkdir(parents=True)
+    (tmp_path / "build/lib/atoll/node/removed.py").touch()
     build = "from setuptools.build_meta import build_wheel; build_wheel('dist')"
     done = subprocess.run([sys.executable, "-c", build], cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
