@@ -43,7 +43,10 @@ def pip_install(package: str, build: str = "") -> str:
 def how_to_update() -> str:
     """Return advice on updating atoll that keeps a special build of torch, unlike ``pipx install --force``."""
     if IN_IMAGE.exists():
-        return "build the image again from the organiser's URL, with the same --build-arg options"
+        return (
+            "pull the image of a newer release and tag it atoll:local, or build it from the organiser's copy of atoll "
+            "with the same --build-arg options"
+        )
     install = shlex.join(_installer())
     # If a new atoll is tested with another release of torch, `tested` installs the default build of that.
     extra = "tested" if _installed().get("torch") == TESTED_TORCH else "tested-except-torch"

@@ -43,6 +43,14 @@ def test_an_image_is_built_again(home):
     assert 'atoll env install "a>=1" "b"' in pip_install("a>=1 b")
 
 
+def test_the_guide_gives_a_released_image_the_name_that_messages_use(home):
+    (home / "entrypoint").touch()
+    name = re.search(r"FROM ([\w:]+)", pip_install("wandb"))[1]
+    guide = (ROOT / "docs/volunteer.md").read_text()
+    assert re.search(rf"docker tag ghcr\.io/\S+ {name}\n +docker run .* {name} node", guide)
+    assert f"pull the image of a newer release and tag it {name}" in how_to_update()
+
+
 def test_a_command_starts_this_copy_of_atoll(home, monkeypatch):
     monkeypatch.setenv("PATH", str(home))
     assert pip_install("a>=1 b") == "'/my env/bin/python' -m atoll env install 'a>=1' b"
