@@ -50,7 +50,9 @@ def members_now(swarm):
     return {swarm.name_of(member.peer) for member in swarm.commits[swarm.best.id].body.seal.members}
 
 
-@pytest.mark.parametrize("conduct", ["noise", "noise, 8 times the tokens", "last average", "near-copy"])
+@pytest.mark.parametrize(
+    "conduct", ["noise", "noise, 8 times the tokens", "last average", pytest.param("near-copy", marks=pytest.mark.long)]
+)
 def test_a_cheat_is_named_and_removed_after_three_audits_and_the_others_go_on(eager, conduct):
     swarm = swarm_of({"p0": conduct})
 
