@@ -35,12 +35,13 @@ def describe_protection(manifest: Manifest, most_nodes: int | None = None) -> li
     ``most_nodes`` is the number of nodes that the run's data can use, if that is limited.
     """
     lines = []
+    has_little_data = most_nodes is not None and most_nodes < 4
     if weakness := weak_quorum(manifest):
         nodes = manifest.round.nodes
         if nodes > 3:
             quorum = max(nodes // 4 + 1, 3)
             remedy = f"Against a quarter of {nodes} nodes, give --quorum {quorum}; fewer then train nothing"
-        elif most_nodes is not None and most_nodes < 4:
+        elif has_little_data:
             remedy = "This data is too small for enough nodes, so invite only trusted people"
         else:
             remedy = f"For a public run, plan for --nodes {4 * manifest.stages.count} or more"
@@ -48,7 +49,7 @@ def describe_protection(manifest: Manifest, most_nodes: int | None = None) -> li
     if weakness := unchecked_speed(manifest, manifest.round.allowance):
         lines.append(f"not protected: {weakness}. Grant speed only to people whom you trust")
     if manifest.round.is_guarded and manifest.access.admit == "open":
-        admit = "earned" if _can_earn_seats(manifest) else "ticket"
+        admit = "earned" if _can_earn_seats(manifest) and not has_little_data else "ticket"
         lines.append(f"not protected: anybody with the address can join, also as a majority; use --admit {admit}")
     return lines
 
