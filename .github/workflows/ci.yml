@@ -19,7 +19,7 @@ jobs:
   check:
     name: ${{ matrix.steps }} (Python ${{ matrix.python }}, ${{ matrix.versions }} versions)
     runs-on: ubuntu-latest
-    timeout-minutes: 300 # .ci/run has a shorter limit for each step.
+    timeout-minutes: 360 # .ci/run has a shorter limit for each step.
     # As root on Debian, .ci/run installs the programs that the tests need. --init reaps the processes that tests orphan,
     # and --privileged lets tests create network namespaces and small disks.
     container:
@@ -36,7 +36,8 @@ jobs:
       matrix:
         include: >-
           ${{ fromJSON((github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && '[
-          {"python": "3.11", "versions": "locked", "steps": "long"},
+          {"python": "3.11", "versions": "locked", "steps": "long-real"},
+          {"python": "3.11", "versions": "locked", "steps": "long-simulated long-other"},
           {"python": "3.11", "versions": "locked", "steps": "fresh"},
           {"python": "3.12", "versions": "locked", "steps": "quick other package"},
           {"python": "3.13", "versions": "locked", "steps": "quick other package"},
@@ -65,7 +66,7 @@ jobs:
           make install
           .venv/bin/python -c 'from tests import cuda; raise SystemExit(cuda.why_unavailable() or None)'
       - name: Install the newest Python for the run that mixes it with the oldest
-        if: matrix.steps == 'long'
+        if: matrix.steps == 'long-real'
         run: |
           python3 -m venv /tmp/uv
           /tmp/uv/bin/pip install --quiet uv
