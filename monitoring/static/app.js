@@ -247,8 +247,8 @@ function drawLeaderboard(run) {
   setRows("leaderboard", rows.length ? rows : [empty(`No ${run.unit} have been averaged yet.`)]);
   $("more").hidden = rows.length >= run.contributor_count;
   $("incomplete").hidden = run.leaderboard_complete;
-  $("seats").hidden = !run.audits?.seats;
-  setText("seats", run.audits?.seats?.summary ?? "");
+  $("earned-seats").hidden = !run.audits?.seats;
+  setText("earned-seats", run.audits?.seats?.summary ?? "");
   $("audits").hidden = !run.audits;
   setText("audits", run.audits?.summary ?? "");
 }
