@@ -71,11 +71,14 @@ class Gatherer:
             await self.gather(commit.body, votes, is_committed=True)
 
     def _donors(self, voters: Sequence[int]) -> list[PeerId]:
-        """Return the live members to fetch from. Voters come first, because a member signs only what it holds."""
+        """Return the members to fetch from. Voters come first, because a member signs only what it holds.
+
+        A member that has gone on to later rounds says that it has left this one, but still serves its commit's chunks.
+        """
         state = self._state
         others = [member for member in range(len(state.members)) if member not in voters]
-        alive = filter(state.presence.is_alive, [*voters, *others])
-        return [state.peers[member] for member in alive if member != state.me]
+        is_donor = state.presence.is_heard if state.has_commit else state.presence.is_alive
+        return [state.peers[member] for member in [*voters, *others] if member != state.me and is_donor(member)]
 
     def _are_coming(self, missing: list[int], since: float) -> bool:
         """Return whether reducers are about to send the chunks that have been ``missing`` since the time ``since``."""

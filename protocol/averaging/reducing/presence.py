@@ -53,6 +53,10 @@ class Presence:
     def is_alive(self, member: int) -> bool:
         return self.absent_for(member) <= self._silence
 
+    def is_heard(self, member: int) -> bool:
+        """Return whether a member still sends messages, even if it has left the round."""
+        return self.silent_for(member) <= self._silence
+
     def leader(self) -> int:
         """Return the first live member in the leader order that has failed no check."""
         fit = (member for member in self.leader_order if self.is_alive(member) and member not in self.doubted)

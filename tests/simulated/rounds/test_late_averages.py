@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import pytest
 
@@ -12,6 +13,14 @@ from ..swarm import Swarm, manifest
 
 NAMES = ["p0", "p1", "p2"]
 T = 2.0
+
+
+def applied_at(swarm, straggler):
+    """Return when each peer applied the commit of the straggler's round."""
+    return {
+        name: at for at, name, fields in swarm.named("commit")
+        if swarm.commit_rosters.get(bytes.fromhex(fields["id"])) == straggler.roster
+    }  # fmt: skip
 
 
 @pytest.mark.parametrize("streams", [True, False])
@@ -24,12 +33,7 @@ def test_a_straggler_gets_its_averages_after_the_commit(streams: bool, monkeypat
     async def main() -> None:
         straggler = Straggler({host.peer_id for host in swarm.hosts.values()}, monkeypatch)
         loop = swarm.network.loop
-
-        def applied() -> dict[str, float]:
-            return {
-                name: at for at, name, fields in swarm.named("commit")
-                if swarm.commit_rosters.get(bytes.fromhex(fields["id"])) == straggler.roster
-            }  # fmt: skip
+        applied = partial(applied_at, swarm, straggler)
 
         while len(applied()) < 2:
             await asyncio.sleep(0.05)
@@ -59,6 +63,28 @@ def test_a_straggler_gets_its_averages_after_the_commit(streams: bool, monkeypat
     assert swarm.named("void") == swarm.named("resync") == []
     assert swarm.named("refused") == []
     assert swarm.best_head().outer_step == 3
+
+
+def test_a_straggler_fetches_its_averages_from_members_that_have_finished_the_next_round(monkeypatch):
+    names = [*NAMES, "p3"]
+    swarm = Swarm(manifest(budget={"rounds": 1000}, round={"quorum": 3}), seed=1, steps=dict.fromkeys(names, 0.01))
+    for name in names:
+        swarm.add(name)
+
+    async def main():
+        while len(swarm.commits) < 8:
+            await asyncio.sleep(0.05)
+        straggler = Straggler({host.peer_id for host in swarm.hosts.values()}, monkeypatch)
+        while len(applied_at(swarm, straggler)) < len(names) and not swarm.named("void"):
+            await asyncio.sleep(0.05)
+        assert swarm.named("void") == swarm.named("resync") == []
+        applied = applied_at(swarm, straggler)
+        first, last = min(applied.values()), applied[swarm.name_of(straggler.peer)]
+        assert len({fields["id"] for at, _, fields in swarm.named("commit") if first <= at < last}) > 1
+        assert last - first <= T
+
+    swarm.network.run(main(), limit=120.0)
+    assert swarm.violations == []
 
 
 def test_a_straggler_does_not_fetch_its_averages_through_a_slow_uplink(monkeypatch: pytest.MonkeyPatch) -> None:
