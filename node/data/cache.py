@@ -9,7 +9,7 @@ import shutil
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
-from atoll.protocol.base.disk import disk_error
+from atoll.protocol.base.disk import disk_error, replace_file
 from atoll.protocol.base.errors import DiskFull
 
 from .schedule import Part
@@ -21,7 +21,9 @@ UNPACKED = 3
 """About how many times larger a shard is when it is unpacked."""
 RESERVE = 100_000_000
 """Bytes of the disk that are left free for the rest of the state folder."""
-_SHARD_NAME = re.compile(r"([0-9a-f]{40}|[0-9a-f]{64}|\d+\.jsonl|\d+-\d+\.tokens)(\.part)?")
+_WHOLE_NAME = r"[0-9a-f]{40}|[0-9a-f]{64}|\d+\.jsonl|\d+-\d+\.tokens"
+_SHARD_NAME = re.compile(rf"({_WHOLE_NAME})(?:\.part)?|\.({_WHOLE_NAME})\.\d+\.tmp")
+"""The name of a file of the cache, which may be half downloaded or half written."""
 
 
 class ShardCache:
@@ -86,9 +88,13 @@ class ShardCache:
             for path in (self.shared, self.index, self.recipe, self.paths):
                 path.unlink(missing_ok=True)
 
-    def _shard_files(self) -> list[Path]:
-        """Return the cache's own files. With ``--state .``, a user may keep data in ``data/shards`` too."""
-        return [path for path in self.shards.iterdir() if _SHARD_NAME.fullmatch(path.name)]
+    def _shard_files(self) -> dict[Path, Path]:
+        """Return the cache's own files, each with its path once it is whole.
+
+        With ``--state .``, a user may keep data in ``data/shards`` too.
+        """
+        names = filter(None, map(_SHARD_NAME.fullmatch, os.listdir(self.shards)))
+        return {self.shards / name[0]: self.shards / (name[1] or name[2]) for name in names}
 
     def _discard_shards(self) -> None:
         with contextlib.suppress(OSError):
@@ -106,14 +112,14 @@ class ShardCache:
         with disk_errors(self.shards):
             self.shards.mkdir(parents=True, exist_ok=True)
             files = []
-            for path in self._shard_files():
+            for path, whole in self._shard_files().items():
                 with contextlib.suppress(FileNotFoundError):  # Another process has finished or removed it.
-                    files.append(((found := path.stat()).st_mtime, found.st_size, path))
+                    files.append(((found := path.stat()).st_mtime, found.st_size, path, whole))
             used, free = sum(file[1] for file in files), shutil.disk_usage(self.shards).free - RESERVE
-            for _, taken, path in sorted(files):
+            for _, taken, path, whole in sorted(files):
                 if used + size <= self.limit and size <= free:
                     break
-                if path not in keep and path.with_suffix("") not in keep:
+                if whole not in keep:
                     path.unlink(missing_ok=True)
                     used, free = used - taken, free + taken
         if size > free:
@@ -133,12 +139,7 @@ def disk_errors(path: Path) -> Iterator[None]:
 
 
 def write_atomically(target: Path, blocks: Iterable[bytes]) -> None:
-    """Write a file that appears only when it is complete, even after a power cut."""
-    partial = target.with_name(f"{target.name}.part")
+    """Write a file that appears only when it is complete, even after a power cut. Several processes may write it."""
     with disk_errors(target):
         target.parent.mkdir(parents=True, exist_ok=True)
-        with partial.open("wb") as file:
-            file.writelines(blocks)
-            file.flush()
-            os.fsync(file.fileno())
-        partial.replace(target)
+        replace_file(target, iter(blocks), durable=True)

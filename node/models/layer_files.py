@@ -32,6 +32,7 @@ from atoll.node.hub.access import (
     noted_digest,
     read_range,
 )
+from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import ConfigError
 
 SINGLE_WEIGHTS = "model.safetensors"
@@ -167,7 +168,7 @@ class WeightFiles:
         with self._progress(absent, f"hashing {self._name}", None) as advance:
             for layer in absent:
                 self._copy(layer, (hasher := hashlib.sha256()).update, advance)
-                notes[layer].write_text(hasher.hexdigest())
+                replace_file(notes[layer], hasher.hexdigest().encode())
         return {layer: note.read_text() for layer, note in notes.items()}
 
     def token_rows(self, shape: list[int], tokens: Sequence[int], *, is_head: bool) -> NDArray[np.float32]:

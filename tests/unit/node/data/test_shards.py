@@ -2,13 +2,15 @@
 
 import gzip
 import shutil
+import subprocess
+import sys
 from types import SimpleNamespace
 
 import msgspec
 import numpy as np
 import pytest
 
-from atoll.node.data.cache import ShardCache
+from atoll.node.data.cache import ShardCache, write_atomically
 from atoll.node.data.formats.documents import Chunk
 from atoll.node.data.pinning import open_index, pin_sharded, sharded_table
 from atoll.node.data.schedule import MIXED, Schedule
@@ -103,6 +105,32 @@ def test_the_cache_drops_what_is_not_needed_and_reports_a_full_disk(tmp_path):
     assert [path.name for path in cache.shards.iterdir()] == ["a" * 64]
     with pytest.raises(DiskFull, match="MB of free space"):
         cache.make_room(1 << 60)
+
+
+def test_the_cache_keeps_a_needed_file_that_is_being_written(tmp_path):
+    cache = ShardCache(tmp_path, limit=0)
+
+    def blocks():
+        yield b"first "
+        cache.make_room(1, {cache.unpacked(0)})
+        yield b"second"
+
+    write_atomically(cache.unpacked(0), blocks())
+    assert cache.unpacked(0).read_bytes() == b"first second"
+
+
+def test_two_processes_write_the_same_file_of_the_cache(tmp_path):
+    target = tmp_path / "index"
+    imports = "import pathlib, sys; from atoll.node.data.cache import write_atomically"
+    code = f"{imports}; write_atomically(pathlib.Path(sys.argv[1]), [b'other'])"
+
+    def blocks():
+        yield b"first "
+        subprocess.run([sys.executable, "-c", code, target], check=True)
+        yield b"second"
+
+    write_atomically(target, blocks())
+    assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == {"index": b"first second"}
 
 
 TURN = "{% for m in messages %}<{{ m.role }}>BODY\n{% endfor %}"

@@ -106,7 +106,8 @@ def test_the_state_folders_of_releases_are_recognised_without_their_locks(tmp_pa
 def test_the_shard_cache_deletes_only_its_own_files(tmp_path):
     cache, mine = ShardCache(tmp_path, limit=0), {"train.jsonl": "mine", "more/0.jsonl": "mine"}
     for delete in (cache.clear, lambda: cache.make_room(1)):
-        put(cache.shards, mine | dict.fromkeys(["a" * 40, "b" * 64 + ".part", "0.jsonl", "0-1.tokens"], "cached"))
+        own = ["a" * 40, "b" * 64 + ".part", "0.jsonl", "0-1.tokens", ".0-2.tokens.4711.tmp"]
+        put(cache.shards, mine | dict.fromkeys(own, "cached"))
         delete()
         assert contents(cache.shards) == mine
 
