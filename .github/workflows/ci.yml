@@ -56,10 +56,7 @@ jobs:
           fetch-depth: 0 # Tests run the code of the released commits.
           persist-credentials: false
       - name: Prepare the container
-        run: |
-          git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          apt-get update -qq
-          apt-get install -y -qq --no-install-recommends iproute2 iptables
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - name: Check that the tests of the simulated CUDA device will not be skipped
         if: matrix.versions == 'locked'
         run: |
