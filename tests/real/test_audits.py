@@ -35,21 +35,26 @@ pytestmark = [
 
 PLAIN = "--log", "plain"
 EAGER = """
-import sys
+import os, sys
 
 if "observe" in sys.orig_argv or "auditor" in sys.orig_argv:
     from atoll.protocol.audit import allowance
 
     allowance.SHARE = 0.5
+    allows = allowance.Allowance.allows_audit.fget
+    allowance.Allowance.allows_audit = property(lambda self: allows(self) and not os.path.exists(ENOUGH))
 """
 
 
 @pytest.fixture(autouse=True)
 def _audit_often(tmp_path, monkeypatch):
-    """With its usual allowance, an auditor would take dozens of rounds to reach every member."""
+    """With its usual allowance, an auditor would take dozens of rounds to reach every member.
+
+    With this one it audits without a break, until the file ``enough`` exists.
+    """
     site = tmp_path / LATE_SITE
     site.mkdir()
-    (site / "sitecustomize.py").write_text(EAGER)
+    (site / "sitecustomize.py").write_text(f"ENOUGH = {str(tmp_path / 'enough')!r}{EAGER}")
     monkeypatch.setenv("PYTHONPATH", str(site), prepend=os.pathsep)
 
 
@@ -121,6 +126,7 @@ def test_a_node_that_a_later_phase_names_audits_and_trains_on(tmp_path, rules):
         assert noisy.ended(2 * START) == Removed.exit_code
         auditor.wait("a pass of the honest node", lambda: "passed" in verdicts(auditor, honest))
         assert "failed" not in verdicts(auditor, honest)
+        (tmp_path / "enough").touch()  # The auditor's own trainer may need more than a round to start again.
         since = auditor.last("audit")["t"]
         auditor.wait(
             "a contribution of its own",
