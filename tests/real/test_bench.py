@@ -118,7 +118,9 @@ TINY = {
     "homes": ("--nodes 3 --ports 0 --preset demo --rounds 1", "bench.SETTLING = bench.EARNING = 1"),
     "volunteers.by_date": ("--planned 2 --steps 20 --seeds 1 --jobs 1 --cases self-tuned replanned", ""),
     "volunteers.crowd": ("--tokens 15000 --seeds 1 --cases 3 attacked", ""),
-    "volunteers.goodput": ("--links 0.5 --nodes 3 --mbit 40 --tokens 1000000 --seconds 45", ""),
+    "volunteers.goodput": (
+        "--links 0.5 --nodes 3 --mbit 40 --tokens 1000000", "sys.argv += ['--seconds', str(45 * SLOWNESS)]"
+    ),
     "volunteers.real_tuning": ("--seconds 90", ""),
     "volunteers.attendance": ("weekends", ""),
     "volunteers.simulated_tuning": ("full-relay --rounds 5", ""),
@@ -185,6 +187,7 @@ from dataclasses import replace
 from functools import partial
 import bench.{module} as bench
 MODEL = {str(tmp_path / "model")!r}
+SLOWNESS = {scaled(1)}
 {shrink}
 print("returned", bench.main() or 0)
 """
