@@ -23,6 +23,8 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import GENESIS, Member, Partition, Roster
 
+from .simulated.swarm import with_protocol
+
 SIZE = 4096
 FORMATS = {
     "float32": {"codec": {"name": "float32"}},
@@ -35,10 +37,6 @@ FORMATS = {
     "exact": {"codec": {"name": "int2"}},
 }
 """With ``radial``, the first half of the chunk is an embedding. With ``exact``, the chunk is sent as float32."""
-
-
-def with_protocol(run: Manifest, protocol: int) -> Manifest:
-    return Manifest.model_validate(run.model_dump() | {"protocol": protocol})
 
 
 def updates(count: int, size: int = SIZE, *, shared: float = 0.8, seed: int = 0) -> np.ndarray:

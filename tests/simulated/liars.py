@@ -36,9 +36,8 @@ from atoll.protocol.wire.control_messages import Doubt
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import hash_of
 
-from ..attested_merges import with_protocol
 from .faults import Chaos
-from .swarm import Swarm, manifest
+from .swarm import Swarm, manifest, with_protocol
 
 LIES = ("huge", "subtle", "drop", "forge")
 """What leaves a proof. huge: its first average is a thousand times too large. subtle: all point backwards. drop: it

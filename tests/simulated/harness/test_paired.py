@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+import sys
 from dataclasses import asdict
 from types import SimpleNamespace
 
@@ -148,6 +149,13 @@ def test_a_commit_keeps_its_product_and_gets_the_simulator_of_the_working_tree(g
     changed = trees.tree_of("HEAD")
     assert changed.files["protocol/sim/links.py"].endswith(b"# simulator\n")
     assert changed.simulator != first.simulator
+
+
+@pytest.mark.slow
+def test_a_tree_has_everything_that_the_simulator_imports(git):
+    words = [sys.executable, "-m", "tests.churn", "--help"]
+    done = subprocess.run(words, cwd=trees.ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.long

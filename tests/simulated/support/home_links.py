@@ -9,10 +9,9 @@ from atoll.protocol.base.rates import Caps
 from atoll.protocol.sim.relay import SimRelay
 from atoll.protocol.wire.identity import Ed25519Signer
 
-from ...attested_merges import with_protocol
 from ..liars import Dishonest
 from ..server import Server
-from ..swarm import manifest
+from ..swarm import manifest, with_protocol
 
 UPLINK, PARAMETERS, CHUNKS = 1e5, 1 << 16, 32
 """With float32, a contribution takes 2.6 s."""
