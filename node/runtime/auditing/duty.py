@@ -42,6 +42,8 @@ NEEDED = (
     "the run needs this node for its quorum of {}, so no round could end during an audit; the organiser can name an "
     "observer with `atoll run audit ADDRESS --auditor NAME`"
 )
+IDLE_AUDITS = 5
+"""A node warns after so many audits in a row between which no round has averaged any work of its own."""
 
 
 class AuditDuty(ABC):
@@ -171,6 +173,9 @@ class NodeDuty(AuditDuty):
         self._rest = rest
         self._keeper = keeper
         self._data = data
+        self._contributed = 0
+        self._idle_audits = 0
+        """The audits that have begun since the peer's ``contributed`` took that value."""
 
     @contextlib.asynccontextmanager
     async def _replaying(self, peer: Peer) -> AsyncIterator[Trainer]:
@@ -190,7 +195,22 @@ class NodeDuty(AuditDuty):
             self._rest.lending(peer, self._keeper),
             open_replay_trainer(peer.manifest, data, self._data.feed, device, self._session.folder, check) as trainer,
         ):
+            self._count_audit(peer)
             yield trainer
+
+    def _count_audit(self, peer: Peer) -> None:
+        """Warn if audits leave this node's own trainer no time."""
+        if peer.contributed != self._contributed:
+            self._contributed = peer.contributed
+            self._idle_audits = 0
+        self._idle_audits += 1
+        if self._idle_audits == IDLE_AUDITS:
+            message = (
+                f"this node has contributed nothing during its last {IDLE_AUDITS} audits, because each stops its "
+                "trainer; if that lasts, the organiser can make rounds longer, or name an observer with "
+                "`atoll run audit ADDRESS --auditor NAME`"
+            )
+            self._session.event("warning", message=message)
 
 
 def room_on_cpu(manifest: Manifest) -> int:

@@ -1,6 +1,7 @@
 """What a node shows of audits, how it ends when it is removed, and when it lends its device to an audit."""
 
 import asyncio
+import contextlib
 import io
 import json
 from types import SimpleNamespace
@@ -100,3 +101,28 @@ def test_a_node_keeps_its_trainer_for_the_quorum_and_audits_in_no_pause(others, 
 
     with pytest.raises(ResourceError, match=message):
         asyncio.run(audit())
+
+
+@pytest.mark.parametrize(
+    ("contributed", "warnings"),
+    [([0] * 4, 0), ([0] * 12, 1), ([0] * 4 + [64] * 4 + [128] * 4, 0), ([0] * 5 + [64] * 5, 2)],
+    ids=["few audits", "never trains", "trains now and then", "twice"],
+)
+def test_a_node_warns_if_audits_keep_it_from_contributing(monkeypatch, contributed, warnings):
+    monkeypatch.setattr(duty, "open_replay_trainer", lambda *_: contextlib.nullcontext())
+    events = []
+    session = SimpleNamespace(event=lambda event, **fields: events.append((event, fields["message"])), folder=None)
+    config = SimpleNamespace(threads=1, options=None, world=None, offload=False)
+    keeper = SimpleNamespace(trainer=SimpleNamespace(device="cpu", config=config))
+    rest = SimpleNamespace(state="", lending=lambda *_: contextlib.nullcontext())
+    node = duty.NodeDuty(session, rest, keeper, SimpleNamespace(opened=object(), feed=None))
+    manifest = SimpleNamespace(round=SimpleNamespace(contributors=1))
+
+    async def audit():
+        for tokens in contributed:
+            async with node._replaying(SimpleNamespace(manifest=manifest, contributed=tokens)):
+                pass
+
+    asyncio.run(audit())
+    assert [event for event, _ in events] == ["warning"] * warnings
+    assert all("contributed nothing" in message and "--auditor" in message for _, message in events)
