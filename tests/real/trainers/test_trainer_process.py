@@ -738,6 +738,7 @@ def test_what_cannot_start_says_why(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.cold  # A fork can be ready before the shortest wait has ended.
 def test_much_text_is_told_of_and_has_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text = tmp_path / "text.txt"
     text.write_text("all work and no play makes a dull text\n" * 5000)
