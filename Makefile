@@ -5,7 +5,7 @@
 #   VENV     the folder of the environment (default: .venv)
 #   NODES    the number of nodes in `make swarm` (default: 4)
 #   ARGS     extra arguments for `atoll swarm`; with `make test`, pytest runs with these instead of the usual selection
-#   PARTS    the parts of `make test-slow` and `make test-long` (default: other simulated real)
+#   PARTS    the parts of `make test-slow` and `make test-long` (default: other simulated real, and for the latter bench)
 #   REPORTS  the folder for the tests' JUnit reports (default: .reports)
 #   LOCK     the versions to install (default: constraints.txt); a new environment with LOCK=/dev/null gets the newest ones
 # pip's own settings (PIP_INDEX_URL, PIP_FIND_LINKS, PIP_CERT, ...) apply.
@@ -14,7 +14,7 @@ PYTHON ?=
 VENV ?= .venv
 NODES ?= 4
 ARGS ?=
-PARTS ?= other simulated real
+PARTS ?= other simulated real $(if $(filter test-long,$@),bench)
 REPORTS ?= .reports
 LOCK ?= constraints.txt
 
@@ -73,7 +73,9 @@ else
 endif
 
 # Real processes spend half of their time waiting for each other, so three such tests share two cores.
-PART_real := -n 3 --dist loadgroup tests/real
+BENCHMARKS := tests/real/test_bench.py::test_a_benchmark_runs
+PART_real := -n 3 --dist loadgroup tests/real --deselect $(BENCHMARKS)
+PART_bench := -n 3 --dist loadgroup $(BENCHMARKS)
 # These tests use only a virtual clock, so they pass however little CPU time they get. The harness's tests start processes.
 PART_simulated := $(PER_CORE) --dist worksteal tests/simulated --ignore tests/simulated/harness
 PART_other := $(PER_CORE) --dist worksteal tests/unit tests/cuda tests/gpu tests/simulated/harness

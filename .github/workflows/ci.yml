@@ -37,6 +37,7 @@ jobs:
         include: >-
           ${{ fromJSON((github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && '[
           {"python": "3.11", "versions": "locked", "steps": "long-real"},
+          {"python": "3.11", "versions": "locked", "steps": "long-bench"},
           {"python": "3.11", "versions": "locked", "steps": "long-simulated long-other"},
           {"python": "3.11", "versions": "locked", "steps": "fresh"},
           {"python": "3.12", "versions": "locked", "steps": "quick other package"},
