@@ -78,7 +78,9 @@ def test_a_short_run_tunes_itself_survives_a_restart_and_ends_on_time(tmp_path, 
         history = json.loads(atoll(here, "run", "history", entry, "--json").stdout)["phases"]
         print([(round(phase["time"] - settings.since), phase["reason"]) for phase in history[1:]])
         print(f"restart at {restarted_at - settings.since:.0f} s, end at {ended_at - settings.since:.1f} s")
-        assert abs(ended_at - settings.until) <= 0.05 * SECONDS
+        # A run aims to end early, and its budget counts whole rounds, which are longer on a busy machine.
+        last_round = ended_at - nodes[0].all("commit")[-2]["t"]
+        assert -0.05 * SECONDS - last_round <= ended_at - settings.until <= 0.05 * SECONDS
         assert nodes[0].last("digest")["digest"] == nodes[1].last("digest")["digest"]
 
         assert all(phase["delegated"] and phase["signer"] == served["peer"] for phase in history[1:])
