@@ -206,8 +206,8 @@ class NodeDuty(AuditDuty):
         self._idle_audits += 1
         if self._idle_audits == IDLE_AUDITS:
             message = (
-                f"this node has contributed nothing during its last {IDLE_AUDITS} audits, because each stops its "
-                "trainer; if that lasts, the organiser can make rounds longer, or name an observer with "
+                f"this node has begun {IDLE_AUDITS} audits and contributed nothing in between. Each audit stops its "
+                "trainer, so if this lasts, the organiser can make rounds longer, or name an observer with "
                 "`atoll run audit ADDRESS --auditor NAME`"
             )
             self._session.event("warning", message=message)
