@@ -56,9 +56,8 @@ def audits_of(book: AuditBook, phase: Phase, *, is_known: bool = True, seats: Se
     manifest = phase.manifest
     records = book.records(phase)
     named = {peer for peer, record in records.items() if record.is_named}
-    report = book.signed_about("")
-    has_reported = report is not None and report.auditor == manifest.audit.auditor
-    obstacle = public_reason(book.activity.obstacle) if has_reported else ""
+    activity = book.activity(phase)
+    obstacle = public_reason(activity.obstacle) if manifest.audit.auditor else ""
     return Audits(
         auditor=manifest.audit.auditor,
         obstacle=_obstacle_of(manifest),
@@ -67,8 +66,8 @@ def audits_of(book: AuditBook, phase: Phase, *, is_known: bool = True, seats: Se
         records=records,
         removed=frozenset(book.removed(phase)),
         named_at={signed.subject: signed.serial / 1000 for signed in book.all() if signed.subject in named},
-        activity=msgspec.structs.replace(book.activity, obstacle=obstacle),
-        active_at=book.active_at if has_reported else None,
+        activity=msgspec.structs.replace(activity, obstacle=obstacle),
+        active_at=book.active_at(phase) if manifest.audit.auditor else None,
         seats=seats,
     )
 

@@ -158,7 +158,7 @@ def _describe_activity(audits: Audits, now: float, *, is_silent: bool) -> list[s
     sentences = []
     if activity.audits:
         age = format_duration(round(max(now - activity.audited_at, 0.0)))
-        sentences.append(f"The run has had {several(activity.audits, 'audit')}, the last {age} ago.")
+        sentences.append(f"It has done {several(activity.audits, 'audit')}, the last {age} ago.")
     if audits.active_at is None:
         sentences.append("The auditor has not reported yet.")
     elif is_silent:

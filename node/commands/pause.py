@@ -103,7 +103,8 @@ def _pause_state(folder: Path) -> str:
         return "not running"
     rest = last_event(folder / EVENT_FILE, ["rest", "looking"])
     progress = last_event(folder / EVENT_FILE, ["progress", "looking"])
-    if rest.get("step") in ("freed", "left") or progress.get("state") == "paused":
+    is_in_line = last_event(folder / EVENT_FILE, ["queued", "looking", "ticket"]).get("event") == "queued"
+    if is_in_line or rest.get("step") in ("freed", "left") or progress.get("state") == "paused":
         return "paused"
     return "pausing"
 

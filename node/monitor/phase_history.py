@@ -57,7 +57,7 @@ async def read_bans(text: str, folder: Path, timeout: float, *, quiet: bool) -> 
     # A server gives an empty book to those whom the run does not admit.
     is_closed = phase.manifest.access.admit != "open" and bool(auditor_of(phase))
     named = None
-    if book is not None and not (is_closed and book.active_at is None):
+    if book is not None and not (is_closed and not book.all()):
         named = named_rows(book, phase, names)
     return {"run_id": address.run_id.hex(), "bans": rows, "named": named}
 

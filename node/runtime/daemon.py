@@ -58,6 +58,7 @@ from .model_jobs.side_work import SideWork
 from .names import public_name
 from .obstacles import Obstacle, keep_trying, obstacle_of, outlasting
 from .options import Finish, NodeOptions, ObserverOptions
+from .owner_limits import why_resting
 from .peer_runner import CUT_OFF, IDLE, IN_ORDER, PROGRESS_EVERY, UseOfTime, divergence_detector, run_peer, saving_every
 from .removal import until_removed
 from .rest import Rest
@@ -185,7 +186,7 @@ async def take_part(
         client_mode=options.client_mode, seed=options.seed, timeout=options.timeout, data=options.data,
         val_data=options.val_data, echo=watch.on_event, caps=options.caps, check=check, name=options.name,
         box_pass=box_pass, upnp=options.upnp, check_stranger=partial(check_before_waiting, options),
-        awaits_extension=options.finish is Finish.stay,
+        awaits_extension=options.finish is Finish.stay, why_resting=partial(why_resting, options),
     )  # fmt: skip
     try:
         async with watch, opening as session:

@@ -6,6 +6,8 @@ import asyncio
 import contextlib
 import time
 from datetime import datetime
+from functools import cache
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from atoll.monitoring.attendance.hours import read_node_hours
@@ -14,6 +16,8 @@ from atoll.protocol.base.rates import LINE_BYTES
 from atoll.protocol.base.units import human_bytes
 
 if TYPE_CHECKING:
+    from atoll.protocol.rules.manifest import Manifest
+
     from .options import NodeOptions
     from .rest import Rest
     from .session import Session
@@ -25,6 +29,8 @@ SAVE_EVERY = 10.0
 BY_OWNER = "its owner has run `atoll pause`; `atoll resume` continues"
 MONTHS_KEPT = 12
 
+_read_hours = cache(read_node_hours)
+
 
 class OwnerLimits:
     """Gives a node's :class:`.rest.Rest` the owner's reasons. The nodes of a box share the traffic cap equally."""
@@ -33,8 +39,7 @@ class OwnerLimits:
         self._session = session
         self._options = options
         self._rest = rest
-        self._hours = read_node_hours(options.hours)
-        self._months: dict[str, int] = {}
+        self._months = _stored_traffic(session.folder)
         """The bytes of each month that the clock has shown, with the most recently shown one last."""
         self._counted = 0
         """The transport's bytes, in both directions, that have been added to a month."""
@@ -44,10 +49,6 @@ class OwnerLimits:
         """The id of the last commit that was read for it."""
         if options.max_traffic and _reads_from_hub(session):
             session.event("warning", message="--max-traffic does not count this run's data, which comes from the Hub")
-        with contextlib.suppress(OSError, ValueError):
-            for line in (session.folder / TRAFFIC_FILE).read_text().splitlines():
-                month, used = line.split()
-                self._months[month] = int(used)
 
     def _count(self, month: str) -> int:
         """Add the new traffic to ``month``, and return its total. A month keeps its total if the clock leaves it."""
@@ -81,38 +82,15 @@ class OwnerLimits:
                     traffic = traffic_in(commit.body.seal, chain.manifest).get(chain.transport.peer_id, 0.0)
                     self._busiest_round = max(self._busiest_round, traffic)
 
-    def _reserve(self) -> float:
-        """Return the bytes of the round in flight, and of those that take the node's last work."""
-        from atoll.monitoring.service import round_bytes
-
-        manifest = self._session.manifest
-        self._read_newest_round()
-        per_round = max(2 * round_bytes(manifest), self._busiest_round)
-        return LINE_BYTES * per_round * (manifest.round.fragments + 1)
-
-    def _outside_hours(self, now: time.struct_time) -> str:
-        """Return the reason to rest, or "" within the hours. ``now`` is this machine's time."""
-        hours = self._hours
-        clock = now if hours.zone is None else datetime.now(hours.zone).timetuple()
-        if hours.includes(clock.tm_wday, clock.tm_hour, clock.tm_min):
-            return ""
-        zone = f" {now.tm_zone}" if hours.zone is None else ""
-        return f"it trains only during {hours.text}{zone}"
-
     def look(self) -> None:
         """Count the traffic, and set or withdraw each reason."""
-        from .rest import TRAFFIC
-
-        options = self._options
-        now = time.localtime()
-        used = self._count(time.strftime("%Y-%m", now))
-        is_paused = (self._session.folder / PAUSE_FILE).exists()
-        self._rest.set("owner", BY_OWNER if is_paused else "")
-        self._rest.set("hours", self._outside_hours(now))
-        if cap := options.max_traffic:
-            reason = f"further rounds would exceed this month's --max-traffic of {human_bytes(cap)}"
-            is_at_cap = used + self._reserve() > cap / options.box_size
-            self._rest.set(TRAFFIC, reason if is_at_cap else "")
+        session = self._session
+        used = self._count(time.strftime("%Y-%m", time.localtime()))
+        if self._options.max_traffic:
+            self._read_newest_round()
+        reasons = _reasons(self._options, session.manifest, session.folder, used, self._busiest_round)
+        for cause, reason in reasons.items():
+            self._rest.set(cause, reason)
 
     async def run(self) -> None:
         """Keep looking until cancelled, and save the month's traffic."""
@@ -127,6 +105,54 @@ class OwnerLimits:
                 lines = [f"{month} {used}\n" for month, used in self._months.items()][-MONTHS_KEPT:]
                 with contextlib.suppress(OSError, AtollError):  # The store reports a full disk.
                     replace_file(self._session.folder / TRAFFIC_FILE, "".join(lines).encode())
+
+
+def why_resting(options: NodeOptions, manifest: Manifest, folder: Path) -> str:
+    """Return why a node that has not joined its run yet would rest now, or an empty string."""
+    used = _stored_traffic(folder).get(time.strftime("%Y-%m", time.localtime()), 0)
+    return next(filter(None, _reasons(options, manifest, folder, used).values()), "")
+
+
+def _reasons(
+    options: NodeOptions, manifest: Manifest, folder: Path, used: int, busiest_round: float = 0.0
+) -> dict[str, str]:
+    """Return the reason for each cause, which is empty if it does not hold. ``used`` is this month's traffic."""
+    from .rest import TRAFFIC
+
+    reasons = {"owner": BY_OWNER if (folder / PAUSE_FILE).exists() else "", "hours": _outside_hours(options)}
+    if cap := options.max_traffic:
+        reason = f"further rounds would exceed this month's --max-traffic of {human_bytes(cap)}"
+        is_at_cap = used + _reserve(manifest, busiest_round) > cap / options.box_size
+        reasons[TRAFFIC] = reason if is_at_cap else ""
+    return reasons
+
+
+def _reserve(manifest: Manifest, busiest_round: float) -> float:
+    """Return the bytes of the round in flight, and of those that take the node's last work."""
+    from atoll.monitoring.service import round_bytes
+
+    per_round = max(2 * round_bytes(manifest), busiest_round)
+    return LINE_BYTES * per_round * (manifest.round.fragments + 1)
+
+
+def _outside_hours(options: NodeOptions) -> str:
+    """Return the reason to rest, or an empty string within the hours."""
+    hours = _read_hours(options.hours)
+    now = time.localtime()
+    clock = now if hours.zone is None else datetime.now(hours.zone).timetuple()
+    if hours.includes(clock.tm_wday, clock.tm_hour, clock.tm_min):
+        return ""
+    zone = f" {now.tm_zone}" if hours.zone is None else ""
+    return f"it trains only during {hours.text}{zone}"
+
+
+def _stored_traffic(folder: Path) -> dict[str, int]:
+    months = {}
+    with contextlib.suppress(OSError, ValueError):
+        for line in (folder / TRAFFIC_FILE).read_text().splitlines():
+            month, used = line.split()
+            months[month] = int(used)
+    return months
 
 
 def _reads_from_hub(session: Session) -> bool:

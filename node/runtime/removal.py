@@ -1,4 +1,4 @@
-"""Ends a node that was removed from its run, whatever it is doing."""
+"""Ends a node that was removed from its run or has lost its seat, whatever it is doing."""
 
 from __future__ import annotations
 
@@ -6,13 +6,14 @@ import asyncio
 from collections.abc import Awaitable
 
 from atoll.protocol.base.shutdown import ending
+from atoll.protocol.membership.admission import TicketAdmission
 
 from .peer_runner import IN_ORDER
 from .session import Session
 
 
 async def until_removed(session: Session, work: Awaitable[None]) -> None:
-    """Await a node's ``work``. If the node is removed meanwhile, cancel that and raise ``Removed``.
+    """Await a node's ``work``. If the node is removed or loses its seat meanwhile, cancel that and raise the reason.
 
     A peer that runs leaves by itself, and gets the time for it. This is for a node that starts, rests or stands by.
     """
@@ -20,7 +21,9 @@ async def until_removed(session: Session, work: Awaitable[None]) -> None:
 
     async def watch() -> None:
         await admission.ended()
-        if session.signer.peer_id in admission.dismissed and ending().signal is None:  # It may be the ticket instead.
+        has_lapsed = isinstance(admission, TicketAdmission) and admission.has_lapsed
+        is_shut_out = has_lapsed or session.signer.peer_id in admission.dismissed  # It may be the ticket instead.
+        if is_shut_out and ending().signal is None:
             scope.reschedule(asyncio.get_running_loop().time() + IN_ORDER)
 
     try:

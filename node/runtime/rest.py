@@ -12,7 +12,9 @@ from atoll.node.monitor import standby
 from atoll.protocol.base.aio import Wakeup
 from atoll.protocol.base.errors import ResourceError, TransportError
 from atoll.protocol.engine.peer import Peer
+from atoll.protocol.membership.admission import TicketAdmission
 from atoll.protocol.membership.directory import Directory
+from atoll.protocol.membership.resting import TELL_EVERY, tell_resting
 from atoll.protocol.membership.seats import YIELDED, wait_for_seat
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import GENESIS
@@ -232,6 +234,20 @@ class Rest:
                             while TRAFFIC in self.reasons:  # noqa: ASYNC110 - `wait` is the one waiter of `_changed`
                                 await asyncio.sleep(1.0)
 
+    async def _offer_seat(self) -> None:
+        """Let the servers give a newcomer's seat to a stranger that waits, for as long as its owner lets it rest."""
+        session = self._session
+        admission = session.transport.admission
+        if session.manifest.access.admit != "earned" or session.audits is None:
+            return
+        assert isinstance(admission, TicketAdmission)
+        own = session.signer.peer_id
+        while not admission.is_invited(own):
+            record = session.audits.records().get(own)
+            if self.reasons.keys() - {STANDBY} and not (record is not None and record.passed):
+                await tell_resting(session.transport, session.audits.gossip.bootstrap)
+            await asyncio.sleep(TELL_EVERY)
+
     def _is_exiting(self, finish: Finish) -> bool:
         return self._shown[0] == "finished" and finish is Finish.exit
 
@@ -273,7 +289,8 @@ class Rest:
             return (bool(self.reasons) or is_blocked) and not self._is_exiting(finish)
 
         directory = self._directory(chain, name, finish)
-        tasks = [asyncio.create_task(work) for work in (directory.publish(), directory.read(), self._save_traffic())]
+        duties = directory.publish(), directory.read(), self._save_traffic(), self._offer_seat()
+        tasks = [asyncio.create_task(duty) for duty in duties]
         queueing = None
         if STANDBY in self.reasons:
             if self._shown[0] == "finished":  # The run has been extended or rewound since.

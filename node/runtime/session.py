@@ -206,6 +206,7 @@ async def open_session(
     check: HostCheck | None = None, role: Role = "member", caps: Caps = UNCAPPED, name: str | None = "",
     box_pass: bytes = b"", defers_model: bool = False, is_observer: bool = False, upnp: bool = False,
     check_stranger: Callable[[Manifest, Path], Awaitable[None]] | None = None, awaits_extension: bool = False,
+    why_resting: Callable[[Manifest, Path], str] = lambda manifest, folder: "",
 ) -> AsyncIterator[Session]:  # fmt: skip
     """Lock the folder, join the network, fetch the manifest and the model, and open the store.
 
@@ -216,6 +217,7 @@ async def open_session(
     from counting as a node while the run is paused. With ``upnp``, the router is asked to forward the peer's port.
     Before a stranger first asks for a seat, ``check_stranger`` gets the newest manifest and the state folder.
     ``awaits_extension`` keeps it in line when the run has finished, which otherwise raises :class:`RunOver`.
+    It stays out of the line while ``why_resting`` returns a reason.
 
     In a steerable run, the session has the newest manifest that its peers know. With a ``check`` or
     ``defers_model``, its model is fetched only by :func:`open_chain`.
@@ -303,6 +305,7 @@ async def open_session(
             await open_admission(
                 transport, signer, first, admitted_as, run.peer_ids, invitation=run.invitation, folder=folder,
                 events=log.write, timeout=timeout, awaits_extension=awaits_extension,
+                why_resting=partial(why_resting, phases.newest.manifest, folder),
             )  # fmt: skip
             gossip = PhaseGossip(transport, phases, disks, bootstrap=run.peer_ids, events=log.write)
             await stack.enter_async_context(gossip)

@@ -41,6 +41,8 @@ REMEMBERED = 5
 """The number of a member's last verdicts among which those are counted."""
 INVITED_PASSES = 8
 """The passes with which an invited member starts where seats are earned, so that the audits go to the strangers."""
+MAX_PASSES = 64
+"""The most passes that make a member's next audit less likely. A stolen predecessor may have signed any number."""
 REPEATS = 5
 """The attempts without a verdict after which a member that has failed must be drawn like any other."""
 ANOTHER_CHANCE = 16
@@ -167,13 +169,24 @@ class Auditor:
                 await self._audit_next_round(peer)
             except Exception as error:  # Members choose the input, so none of it may end the audits for good.
                 obstacle = printable(str(error) or type(error).__name__)[:300]
-                if obstacle != self._keeper.book.activity.obstacle:
+                if obstacle != self._keeper.activity.obstacle:
                     self._events("warning", message=f"an audit could not be done, and is tried again: {obstacle}")
-                await self._keeper.publish([replace(self._keeper.book.activity, obstacle=obstacle)])
-                await asyncio.sleep(pause)
+                await self._keeper.publish([replace(self._keeper.activity, obstacle=obstacle)])
+                await self._wait_for_retry(pause)
                 pause = min(2 * pause, RETRY[1])
             else:
                 pause = RETRY[0]
+
+    async def _wait_for_retry(self, pause: float) -> None:
+        """Wait ``pause`` seconds, or until more members contribute. The quorum may then do without an auditing node."""
+
+        def contributors() -> int:
+            return len(self._rounds[-1].counted) if self._rounds else 0
+
+        before = contributors()
+        ends = self._transport.now() + pause
+        while contributors() <= before and self._transport.now() < ends:
+            await self._changed.wait(ends - self._transport.now())
 
     def _is_due(self, peer: Peer) -> bool:
         if self._samples is None or peer.replica is None or peer.is_applying or peer.is_behind:
@@ -237,7 +250,7 @@ class Auditor:
         return int(self._random.choice(list(weights), p=chances / chances.sum()))
 
     def _passes_of(self, peer: str, manifest: Manifest) -> int:
-        passes = self._record_of(peer).passed
+        passes = min(self._record_of(peer).passed, MAX_PASSES)
         admission = self._transport.admission
         if manifest.access.admit == "earned" and isinstance(admission, TicketAdmission) and admission.is_invited(peer):
             return passes + INVITED_PASSES
@@ -274,7 +287,7 @@ class Auditor:
             self._allowance.grant_after_failure(manifest, body)
             record = replace(before, failed=self._note_verdict(member.peer, failure))
         changed = [record] if record != before else []
-        activity = _counted(self._keeper.book.activity, verdict, tokens, seconds, self._transport.wall())
+        activity = _counted(self._keeper.activity, verdict, tokens, seconds, self._transport.wall())
         await self._keeper.publish([*changed, activity])
 
     async def _replay(self, manifest: Manifest, body: Body, start: Start, number: int) -> tuple[Verdict, int]:
@@ -304,8 +317,8 @@ class Auditor:
 
     def _record_of(self, peer: str) -> TrackRecord:
         record = self._keeper.records().get(peer)
-        if record is not None:
-            return record
+        if record is not None:  # An earlier auditor's counts may be so high that one more would not be valid.
+            return replace(record, passed=min(record.passed, 2**32), withheld=min(record.withheld, WITHHELD_LIMIT))
         return TrackRecord(peer, checked_step=0 if self._samples is None else self._samples.joined_at(peer))
 
     def _note_verdict(self, peer: str, failure: FailedAudit | None) -> tuple[FailedAudit, ...]:
@@ -340,11 +353,10 @@ class Auditor:
         """Sign the records of earlier auditors, so that newcomers get them too. Then show that this one is alive."""
         while not self._keeper.has_asked:  # noqa: ASYNC110 - a server may be down for long
             await asyncio.sleep(1.0)
-        book = self._keeper.book
-        inherited = [signed for signed in book.all() if signed.auditor != self._transport.peer_id and signed.subject]
-        await self._keeper.publish([signed.record for signed in inherited])
+        inherited = {signed.subject for signed in self._keeper.book.all() if signed.auditor != self._transport.peer_id}
+        await self._keeper.publish([record for peer, record in self._keeper.records().items() if peer in inherited])
         while True:
-            await self._keeper.publish([book.activity])
+            await self._keeper.publish([self._keeper.activity])
             await asyncio.sleep(REPORT_EVERY)
 
 

@@ -60,9 +60,6 @@ class AuditBook:
     def all(self) -> list[Signed]:
         return list(self._signed.values())
 
-    def signed_about(self, peer: str) -> Signed | None:
-        return self._signed.get(peer)
-
     def serial_of(self, auditor: str) -> int:
         """Return the highest serial of an auditor's records, or 0."""
         return max((signed.serial for signed in self._signed.values() if signed.auditor == auditor), default=0)
@@ -106,14 +103,20 @@ class AuditBook:
     # --- what follows from them
 
     def records(self, phase: Phase) -> dict[str, TrackRecord]:
-        """Return each peer's record, without the failures that the owner has pardoned up to this phase."""
+        """Return each peer's record, without the failures that do not count in this phase.
+
+        Those are the pardoned ones, and those that are dated after the last phase in which their signer audits. A
+        failure in phase 1,000,000 would otherwise outlast every pardon.
+        """
         pardons = phase.manifest.audit.pardons
+        last_phases = {earlier.manifest.audit.auditor: earlier.number for earlier in phase.line}
         records = {}
         for peer, signed in self._signed.items():
             record = signed.record
             if isinstance(record, TrackRecord):
-                is_pardoned = record.is_named and record.failed[-1].phase < pardons.get(peer, 0)
-                records[peer] = replace(record, failed=()) if is_pardoned else record
+                counting = range(pardons.get(peer, 0), last_phases.get(signed.auditor, -1) + 1)
+                is_void = record.is_named and record.failed[-1].phase not in counting
+                records[peer] = replace(record, failed=()) if is_void else record
         return records
 
     def removed(self, phase: Phase) -> dict[str, TrackRecord]:
@@ -124,13 +127,16 @@ class AuditBook:
         spared = {manifest.owner, manifest.audit.auditor}
         return {peer: record for peer, record in self.records(phase).items() if record.is_named and peer not in spared}
 
-    @property
-    def activity(self) -> Activity:
-        signed = self._signed.get("")
-        return signed.record if signed is not None and isinstance(signed.record, Activity) else Activity()
+    def activity(self, phase: Phase) -> Activity:
+        """Return the report of a phase's auditor on its own work. A predecessor's report does not count."""
+        report = self._report(phase)
+        return report.record if report is not None and isinstance(report.record, Activity) else Activity()
 
-    @property
-    def active_at(self) -> float | None:
-        """The Unix time of :attr:`activity` on the auditor's clock, or None if no auditor has reported."""
-        signed = self._signed.get("")
-        return None if signed is None else signed.serial / 1000
+    def active_at(self, phase: Phase) -> float | None:
+        """Return the Unix time of :meth:`activity` on the auditor's clock, or None if it has not reported."""
+        report = self._report(phase)
+        return None if report is None else report.serial / 1000
+
+    def _report(self, phase: Phase) -> Signed | None:
+        report = self._signed.get("")
+        return report if report is not None and report.auditor == auditor_of(phase) else None

@@ -15,6 +15,7 @@ from atoll.protocol.membership.admission import TicketAdmission
 from atoll.protocol.membership.newcomers import (
     ABSENT_AFTER,
     Admit,
+    Lapse,
     Newcomer,
     Seats,
     Situation,
@@ -25,6 +26,7 @@ from atoll.protocol.membership.newcomers import (
     may_enter,
     why_lapsed,
 )
+from atoll.protocol.membership.resting import RESTS_FOR, serve_resting
 from atoll.protocol.membership.ticket_exchange import Waiting
 from atoll.protocol.membership.waiting_line import UNKNOWN, WaitingLine, network_of
 from atoll.protocol.rules.counting.work import work_of
@@ -38,8 +40,12 @@ from .keeper import AuditKeeper
 LOOK_EVERY = 2.0
 SETTLES_IN = 20.0
 """The seconds after its start, or that of a phase, in which a server admits nobody. It takes the run for empty then."""
+LONGEST_WAIT = 365 * 86400.0
+"""The most seconds that a stranger is told to expect. They follow from a figure of the auditor's."""
 RECENT_ROUNDS = 2
 """A member trains if it has contributed to one of so many rounds."""
+RETURNS_AFTER = 2 * ABSENT_AFTER
+"""The seconds of absence after which a newcomer's times start again. Nobody has wanted its seat meanwhile."""
 AUDITOR_SILENT_AFTER = 3 * REPORT_EVERY
 
 
@@ -60,12 +66,13 @@ class _Contribution(NamedTuple):
 
 @dataclass
 class _Seat:
-    """A newcomer's seat, from the moment at which this server has learned of it."""
+    """A newcomer's seat, since this server has learned of it, or since its holder has rested or been away."""
 
     badge: Badge
     since: float
     round: float
     heard_at: float
+    rests_until: float = -math.inf
 
 
 class Gate:
@@ -110,10 +117,12 @@ class Gate:
     async def run(self) -> None:
         """Keep the gate until cancelled."""
         self._admission.gate = self
+        await serve_resting(self._transport, self._note_rest)
         while True:
             self._note(await self._look())
             self._line.forget(self._transport.now())
             self._find_newcomers()
+            self._unseat_named()
             self._penalise_removed()
             self._keeper.waiting = len(self._line)
             await asyncio.sleep(LOOK_EVERY)
@@ -135,12 +144,23 @@ class Gate:
         """Note that a stranger with a badge is there, at the IP address ``origin``."""
         if self._admission.admits(peer):
             self._networks.setdefault(peer, network_of(origin))
+        now = self._transport.now()
+        seat = self._seats.get(peer)
+        if seat is not None and now - seat.heard_at >= RETURNS_AFTER:
+            self._seats[peer] = _Seat(seat.badge, since=now, round=self._round, heard_at=now)
+        elif seat is not None:
+            seat.heard_at = now
+
+    def _note_rest(self, peer: str) -> None:
+        now = self._transport.now()
         if peer in self._seats:
-            self._seats[peer].heard_at = self._transport.now()
+            self._seats[peer] = _Seat(self._seats[peer].badge, now, self._round, now, rests_until=now + RESTS_FOR)
 
     def ask(self, claim: Claim, origin: str) -> Waiting | None:
         """Return a stranger's place in line, or None if the caller must give it a seat before it awaits anything."""
         peer, now = claim.peer, self._transport.now()
+        if self._is_named(peer):
+            return Waiting(0, len(self._line), None, Wait.NAMED.value)
         if self._has_passed(peer):
             return None  # Its seat lapsed while the verdict was on its way.
         self._line.ask(peer, network_of(origin), now)
@@ -170,8 +190,8 @@ class Gate:
         seconds = None
         if reason in (Wait.QUARTER, Wait.TURN):
             reason = Wait.NETWORK if barred_for else reason
-            usual = expected_wait(place, self._round_seconds, self._keeper.book.activity.seconds)
-            seconds = max(usual, barred_for) or None
+            usual = expected_wait(place, self._round_seconds, self._keeper.activity.seconds)
+            seconds = min(max(usual, barred_for), LONGEST_WAIT) or None
         return Waiting(place, len(order), seconds, reason.value)
 
     def _take_unused_seats(self) -> None:
@@ -181,11 +201,21 @@ class Gate:
             newcomer = self._newcomer(peer)
             lapse = why_lapsed(newcomer, has_auditor=self._has_auditor)
             if lapse is not None:
-                self._admission.set_seat(seat.badge, is_held=False)
-                self._events("seat", peer=peer, held=False, reason=lapse.value)
+                self._take_seat(seat.badge, lapse)
                 if has_wasted_seat(newcomer):
                     self._penalise_waste(peer)
         self._read_new_badges()
+
+    def _unseat_named(self) -> None:
+        """Take the seats of named strangers. Without an auditor nobody is removed, so they could all return at once."""
+        for peer, seat in self._seats.items():
+            if self._is_named(peer):
+                self._take_seat(seat.badge, Lapse.NAMED)
+        self._read_new_badges()
+
+    def _take_seat(self, badge: Badge, lapse: Lapse) -> None:
+        self._admission.set_seat(badge, is_held=False)
+        self._events("seat", peer=badge.claim.peer, held=False, reason=lapse.value)
 
     def _penalise_waste(self, peer: str) -> None:
         """Make a peer's network wait. The peer itself is spared once, because it may only need longer to download."""
@@ -243,16 +273,23 @@ class Gate:
 
     def _has_passed(self, peer: str) -> bool:
         record = self._keeper.records().get(peer)
-        is_auditor = peer == self._keeper.gossip.log.newest.manifest.audit.auditor  # The owner has chosen it.
-        return is_auditor or (record is not None and record.passed > 0)
+        return peer == self._auditor or (record is not None and record.passed > 0 and not record.is_named)
+
+    def _is_named(self, peer: str) -> bool:
+        record = self._keeper.records().get(peer)
+        return peer != self._auditor and record is not None and record.is_named
+
+    @property
+    def _auditor(self) -> str:
+        """The peer that the owner has chosen, and that therefore needs no audit."""
+        return self._keeper.gossip.log.newest.manifest.audit.auditor
 
     @property
     def _has_auditor(self) -> bool:
-        book = self._keeper.book
-        report = book.signed_about("")
-        if report is None or report.auditor != self._keeper.gossip.log.newest.manifest.audit.auditor:
+        active_at = self._keeper.book.active_at(self._keeper.gossip.log.newest)
+        if not self._auditor or active_at is None:
             return False
-        return not book.activity.obstacle and self._transport.wall() - (book.active_at or 0) < AUDITOR_SILENT_AFTER
+        return not self._keeper.activity.obstacle and self._transport.wall() - active_at < AUDITOR_SILENT_AFTER
 
     def _tokens_of(self, peer: str) -> int:
         latest = self._contributions.get(peer)
@@ -267,6 +304,7 @@ class Gate:
             silent_for=now - max(seat.heard_at, latest.at),
             idle_for=now - max(seat.since, latest.at),
             idle_rounds=self._round - max(seat.round, latest.round),
+            is_resting=now < seat.rests_until,
         )
 
     def _situation(self) -> Situation:
@@ -281,6 +319,7 @@ class Gate:
             newcomers=[self._newcomer(peer) for peer in self._seats],
             returning=len(expected) - len(trusted),
             has_auditor=self._has_auditor,
+            is_auditor_member=self._auditor in expected and phase.manifest.round.contributors > 1,
             is_running=phase.state == "running",
             is_stopped=phase.state == "stopped",
             is_finished=newest is not None and newest.outer_step >= phase.manifest.outer_steps,

@@ -166,6 +166,11 @@ class AuditKeeper:
         """Return each peer's record, as it counts in the newest phase. Do not modify the result."""
         return self._known
 
+    @property
+    def activity(self) -> Activity:
+        """The auditor's report on its own work."""
+        return self.book.activity(self._log.newest)
+
     async def publish(self, records: Iterable[TrackRecord | Activity]) -> None:
         """Sign records as the run's auditor, store them and start passing them on."""
         phase = self._log.newest
@@ -223,17 +228,21 @@ class AuditKeeper:
     async def _reply(self, peer: PeerId, request: Update) -> bytes:
         phase = self._log.newest
         auditor = auditor_of(phase)
-        if self.book.add(request.records, phase, self._signer):
+        serial = request.serial if request.auditor == auditor else 0
+        held = self.book.serial_of(auditor)
+        if not phase.manifest.audit.auditor:
+            held = max(held, serial)  # The former auditor may be stolen, so this server asks for no further records.
+        elif self.book.add(request.records, phase, self._signer):
+            held = self.book.serial_of(auditor)
             await self._act()
             self._news.set()
-        serial = request.serial if request.auditor == auditor else 0
         records = self.book.after(auditor, serial)[:PAGE]
         admission = self._transport.admission
         is_admitted = self._log.admits(peer, self._transport.passes) or peer == phase.first.owner
         may_read = is_admitted and admission.allows(peer, "credits/1")
         if not may_read and peer not in admission.dismissed:  # A removed node has to learn why.
             records = []
-        return encode(Update(auditor, self.book.serial_of(auditor), records, self.waiting))
+        return encode(Update(auditor, held, records, self.waiting))
 
     async def _act(self) -> None:
         """Enforce the book, log what is new in it, and store it."""

@@ -135,6 +135,8 @@ class TicketAdmission(Admission):
         self._wants_badge = False
         self.awaits_extension = False
         """Whether this stranger stays in line when the run has finished."""
+        self.why_resting: Callable[[], str] = str
+        """Returns why this stranger would not train now, or an empty string. It asks for no seat meanwhile."""
         self._places: dict[PeerId, Waiting] = {}
         """What the bootstrap peers have answered to this stranger's latest requests for a seat."""
         self._told_place: tuple[tuple[int, str, bool], float] | None = None
@@ -366,6 +368,7 @@ class TicketAdmission(Admission):
         ends = self._transport.now() + timeout
         reasons: dict[PeerId, str] = {}
         while True:
+            await self._wait_until_ready()
             self._places.clear()
             for peer in self._trusted_servers:
                 try:
@@ -386,7 +389,7 @@ class TicketAdmission(Admission):
             if self._told_place is not None:
                 await asyncio.sleep(ASK_EVERY)
                 continue
-            if self.own_badge is not None and not self._has_lapsed:
+            if self.own_badge is not None and not self.has_lapsed:
                 self._wants_badge = False  # No server answers, and a member needs none to go on.
                 return
             if self._transport.now() >= ends:
@@ -396,6 +399,15 @@ class TicketAdmission(Admission):
                     "One of them must be running when a ticket is first used"
                 )
             await asyncio.sleep(1.0)
+
+    async def _wait_until_ready(self) -> None:
+        """Keep a stranger that lacks a seat out of the line while it rests."""
+        assert self._claim is not None
+        lacks_seat = self.own_badge is None or self.has_lapsed or self._told_place is not None
+        if self._wants_badge and lacks_seat and self.book.is_public(self._claim.ticket):
+            while reason := self.why_resting():
+                self._tell_place(Waiting(0, 0, None, f"it joins the line when it can train, but {reason}"))
+                await asyncio.sleep(1.0)
 
     def _leave_if_over(self, waiting: Waiting) -> None:
         if waiting.end == "stopped":
@@ -412,7 +424,8 @@ class TicketAdmission(Admission):
             self._events("queued", place=waiting.place, length=waiting.length, seconds=waiting.seconds, reason=reason)
 
     @property
-    def _has_lapsed(self) -> bool:
+    def has_lapsed(self) -> bool:
+        """Whether a server has taken this stranger's seat."""
         return self._claim is not None and self.book.lapse_of(self._claim.peer, self._claim.ticket) is not None
 
     def _own_reason(self) -> Reason | None:
@@ -432,7 +445,7 @@ class TicketAdmission(Admission):
         reason = reason or self._own_reason()
         if reason is not None:
             self.refuse(refusal_of(reason, self._manifest, self._claim.ticket))
-        elif self.own_badge is not None and self._has_lapsed and not self._wants_badge:
+        elif self.own_badge is not None and self.has_lapsed and not self._wants_badge:
             self.refuse(lapse_of(self._manifest))
 
     # --- the opener's side
@@ -590,6 +603,7 @@ async def open_admission(
     events: Events = lambda event, /, **fields: None,
     timeout: float = 60.0,
     awaits_extension: bool = False,
+    why_resting: Callable[[], str] = str,
 ) -> Admission:
     """Set ``transport.admission`` to the manifest's access rule, and return it. Closing the transport closes it.
 
@@ -607,6 +621,7 @@ async def open_admission(
         events: Receives warnings and refusals.
         timeout: Seconds to wait for a bootstrap peer.
         awaits_extension: Whether a stranger stays in line when the run has finished.
+        why_resting: Returns why a stranger would not train now, or an empty string. It asks for no seat meanwhile.
 
     Raises:
         TicketRefused: The ticket is missing or not accepted.
@@ -619,6 +634,7 @@ async def open_admission(
         file = TicketFile(folder, manifest.first.run_id)
         admission = TicketAdmission(transport, signer, manifest, bootstrap_peers, file, events)
         admission.awaits_extension = awaits_extension
+        admission.why_resting = why_resting
         await admission.join(role, invitation, timeout)
     return transport.admission
 

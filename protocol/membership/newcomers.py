@@ -51,12 +51,15 @@ class Wait(Enum):
     QUARTER = "earlier newcomers have to pass an audit first"
     TURN = "others come first"
     NETWORK = "a member from the same network was removed, or left its seat unused, a short time ago"
+    NAMED = "this node has failed its audits, and needs the organiser's pardon"
     CROWD = "the line is full, and this network has the most places in it"
 
 
 class Lapse(Enum):
     """Why a newcomer loses its seat to somebody who waits."""
 
+    RESTING = "it rests"
+    NAMED = "it has failed its audits"
     ABSENT = "it has left"
     IDLE = "it contributes nothing"
     UNPROVEN = "no audit could confirm its work"
@@ -74,6 +77,8 @@ class Newcomer:
     """The time since its latest contribution, or else since its admission."""
     idle_rounds: float = 0.0
     """The rounds in that time."""
+    is_resting: bool = False
+    """Whether it has just said that its owner lets it rest. Its times start again whenever it says so."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -87,6 +92,8 @@ class Situation:
     returning: int = 0
     """The trusted nodes that were there a moment ago, and may only be restarting or entering a new phase."""
     has_auditor: bool = True
+    is_auditor_member: bool = False
+    """Whether one of those nodes is the auditor, and can audit only while the others fill the quorum without it."""
     is_running: bool = True
     is_stopped: bool = False
     is_finished: bool = False
@@ -116,7 +123,9 @@ def may_enter(situation: Situation) -> Admit | Wait:
         return Wait.STARTING
     if situation.is_finished:
         return Wait.FINISHED
-    if len(situation.trusted) + situation.returning + len(situation.newcomers) < situation.quorum:
+    members = len(situation.trusted) + situation.returning + len(situation.newcomers)
+    needed = situation.quorum + 1 if situation.is_auditor_member else situation.quorum
+    if members < needed:
         return Admit.QUORUM  # Without a round, nobody could ever pass an audit.
     if not situation.has_auditor:
         return Wait.NO_AUDITOR
@@ -151,6 +160,8 @@ def _seats(situation: Situation) -> tuple[int, int]:
 
 def why_lapsed(newcomer: Newcomer, *, has_auditor: bool) -> Lapse | None:
     """Return why a newcomer must give its seat to somebody who waits, or None if it keeps the seat."""
+    if newcomer.is_resting:
+        return Lapse.RESTING
     if newcomer.silent_for >= ABSENT_AFTER:
         return Lapse.ABSENT
     has_missed_rounds = newcomer.idle_for >= IDLE_AFTER and newcomer.idle_rounds >= IDLE_ROUNDS

@@ -21,8 +21,8 @@ REFUSAL_TEXTS: dict[Reason, str] = {
 def lapse_of(manifest: Manifest) -> TicketRefused:
     """Return the error with which a newcomer ends that has lost its seat."""
     error = TicketRefused(
-        f"this node has lost its seat in the run {manifest.name} to somebody who waited, because it was away, "
-        "contributed nothing or could not be audited; its next start waits in line for another seat"
+        f"this node has lost its seat in the run {manifest.name} to somebody who waited, because it rested, was "
+        "away, contributed nothing or could not be audited; its next start waits in line for another seat"
     )
     error.reason = "lapsed"
     return error

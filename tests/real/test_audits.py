@@ -9,6 +9,7 @@ import pytest
 
 from atoll.protocol.audit.book import AuditBook
 from atoll.protocol.base.errors import Removed
+from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.wire.identity import load_or_create_identity
 
 from ..forks import LATE_SITE
@@ -103,7 +104,8 @@ def test_an_observer_passes_an_honest_node_and_has_one_removed_that_sends_noise(
 
         honest.wait("the news of a pass", lambda: "this node has passed an audit" in honest.out.read_text())
         assert "failed" not in verdicts(observer, honest)
-        assert AuditBook.read(observer.state).signed_about(honest.peer).record.checked_tokens > 0
+        records = {signed.subject: signed.record for signed in AuditBook.read(observer.state).all()}
+        assert records[honest.peer].checked_tokens > 0
         honest.next("commit", averaged=True)
         assert disagreements([honest, observer]) == []
         assert not observer.all("trainer")
@@ -139,9 +141,13 @@ def test_a_node_that_a_later_phase_names_audits_and_trains_on(tmp_path, rules):
         (auditor.state / "paused").touch()
         auditor.wait_for("rest", step="left")
         assert not any("trainer.child" in command for command in auditor.below().values())
-        book = swarm.bootstrap.state
-        auditor.wait("its obstacle at the server", lambda: "it is paused" in AuditBook.read(book).activity.obstacle)
+
+        def obstacle():
+            phase = PhaseLog.read(swarm.bootstrap.state, swarm.manifest, OWNER).newest
+            return AuditBook.read(swarm.bootstrap.state).activity(phase).obstacle
+
+        auditor.wait("its obstacle at the server", lambda: "it is paused" in obstacle())
         (auditor.state / "paused").unlink()
-        auditor.wait("the end of its obstacle", lambda: not AuditBook.read(book).activity.obstacle)
+        auditor.wait("the end of its obstacle", lambda: not obstacle())
         auditor.signal(signal.SIGTERM)
         assert auditor.ended(LEAVE) == 0

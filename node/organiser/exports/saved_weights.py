@@ -133,7 +133,7 @@ def with_records(found: Checkpoint, folders: Sequence[Path]) -> Checkpoint:
         outer_step = found.metadata.outer_step
         results = known_results(folders, validated_since(phase, outer_step), outer_step)
         provenance = replace(provenance, results=results, license=stored_license(folders))
-        book = known_audits(folders)
+        book = known_audits(folders, phase)
         if auditor_of(phase) and not book.all():
             print_warning(UNKNOWN_AUDITS)
         provenance = audited(provenance, book.records(phase))

@@ -19,7 +19,7 @@ from atoll.protocol.archive.disk_needs import OBSERVER_FOLDER
 from atoll.protocol.archive.history import STORE_FOLDER
 from atoll.protocol.archive.reader import ReadOnlyDisk
 from atoll.protocol.archive.results import VALIDATION, Results
-from atoll.protocol.audit.book import AuditBook
+from atoll.protocol.audit.book import AuditBook, auditor_of
 from atoll.protocol.base.errors import CheckpointError, StateError, why_unreadable
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.membership.names import read_names
@@ -27,6 +27,7 @@ from atoll.protocol.phases.bases import bases_folder
 from atoll.protocol.phases.disks import store_folder
 from atoll.protocol.phases.log import FILE, FOLDER, PhaseLog
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.stages import stage_folder
 from atoll.protocol.storage.checkpoints import Checkpoints
 from atoll.protocol.storage.store import Store
@@ -65,9 +66,9 @@ def read_phases(folders: Sequence[Path], first: Manifest) -> tuple[PhaseLog, lis
     return log, damage
 
 
-def known_audits(folders: Sequence[Path]) -> AuditBook:
-    """Return the auditor's records from the one of these state folders that has the newest."""
-    return max(map(AuditBook.read, folders), key=lambda book: max((signed.serial for signed in book.all()), default=0))
+def known_audits(folders: Sequence[Path], phase: Phase) -> AuditBook:
+    """Return the records from the one of these state folders that has the newest of a phase's auditor."""
+    return max(map(AuditBook.read, folders), key=lambda book: (book.serial_of(auditor_of(phase)), len(book.all())))
 
 
 def known_names(folders: Sequence[Path], wanted: Collection[str]) -> dict[str, str]:

@@ -129,6 +129,11 @@ async def _explain(steering: Steering, proposal: Proposal, names: Mapping[str, s
     members = several(len(named), "named member")
     if named and after.removes_failed and not before.removes_failed:
         proposal.notes.append(f"this removes {members}; `atoll run bans` lists them")
+    elif named and not auditor and after.access.admit == "earned":
+        proposal.notes.append(
+            f"of {members}, those with an invitation can join again. Strangers get no seat until `atoll run unban` "
+            "pardons them, which also restores a member's credit"
+        )
     elif named and before.removes_failed and not after.removes_failed:
         proposal.notes.append(f"{members} can join again; `atoll run unban` also restores their credit")
     elif named and auditor != before.audit.auditor:
@@ -180,7 +185,8 @@ async def audits_of(client: RunClient, address: RunAddress, timeout: float) -> d
     if book is None:
         raise NetworkError("no server told what the audits have found; check that the bootstrap peer is up")
     names = await fetch_names(client.transport, address.peer_ids, min(timeout, PATIENCE))
-    activity = book.activity
+    activity = book.activity(phase)
+    active_at = book.active_at(phase)
     return {
         "run_id": address.run_id.hex(),
         "auditor": manifest.audit.auditor or None,
@@ -191,7 +197,7 @@ async def audits_of(client: RunClient, address: RunAddress, timeout: float) -> d
         "skipped": activity.skipped,
         "seconds": activity.seconds,
         "obstacle": printable(activity.obstacle) or None,
-        "reported_ago": None if book.active_at is None else max(client.wall() - book.active_at, 0.0),
+        "reported_ago": None if active_at is None else max(client.wall() - active_at, 0.0),
         "named": named_rows(book, phase, names),
     }
 

@@ -69,7 +69,7 @@ class AuditDuty(ABC):
         self._auditor = self._auditor or Auditor(keeper, self._open_trainer, self._credited)
         self._peer = peer
         try:
-            if keeper.book.activity.obstacle.startswith(ABSENT):
+            if keeper.activity.obstacle.startswith(ABSENT):
                 await self._report("")
             async with self._auditor.attending(peer):
                 yield
@@ -97,7 +97,7 @@ class AuditDuty(ABC):
     async def _report(self, obstacle: str) -> None:
         keeper = self._session.audits
         assert keeper is not None
-        await keeper.publish([msgspec.structs.replace(keeper.book.activity, obstacle=obstacle)])
+        await keeper.publish([msgspec.structs.replace(keeper.activity, obstacle=obstacle)])
 
     @contextlib.asynccontextmanager
     async def _open_trainer(self) -> AsyncIterator[Trainer]:

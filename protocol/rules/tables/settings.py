@@ -169,11 +169,9 @@ class Settings(Section):
         """Whether members that keep failing their audits are removed.
 
         They are not where the owner has listed each peer. A stolen server cannot add members to such a run, so
-        removing the honest ones would give it a power that it lacks (docs/spec/audits.md). Where seats are earned, they
-        stay removed without an auditor, or they could all return at once.
+        removing the honest ones would give it a power that it lacks (docs/spec/audits.md). Nobody is removed
+        without an auditor, because a former one may be stolen, and can give its new records any date.
         """
-        if self.access.admit == "earned":
-            return True
         return self.audit.remove and bool(self.audit.auditor) and self.access.admit != "list"
 
     @property

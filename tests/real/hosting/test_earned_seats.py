@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 from bench.support.network import Unavailable, enter
 
+from atoll.protocol.wire.identity import Ed25519Signer
 from tests.support.hosting import corpus, small_run
 
 from ..harness import START, Process, place
@@ -29,6 +30,10 @@ def test_a_stranger_waits_enters_and_passes_while_a_second_identity_stays_in_lin
 
 def test_a_stranger_waits_neither_with_too_small_a_device_nor_for_a_run_that_is_over(tmp_path, monkeypatch):
     in_namespaces(refusals, tmp_path, monkeypatch)
+
+
+def test_a_stranger_that_rests_holds_no_seat(tmp_path, monkeypatch):
+    in_namespaces(resting, tmp_path, monkeypatch)
 
 
 def in_namespaces(play, tmp_path, monkeypatch):
@@ -116,6 +121,41 @@ def refusals(tmp_path, internet, here):
     assert late.ended(START) == 0
     assert late.last("exit")["finished"]
     assert "the run is over" in late.out.read_text()
+
+
+def resting(tmp_path, internet, here):
+    """The auditor is absent, so there is one seat, and nobody passes. Both strangers are in one network."""
+    home, abroad, _ = internet.names
+    url, key = f"http://{internet.addresses[0]}:8080", ("--key", str(tmp_path / "owner.key"))
+
+    def start(network, name, *words):
+        return Process(here, name, [*words, "--state", str(tmp_path / name)], network=network)
+
+    settings = [word for word in small_run() if word != "--no-audit"]
+    settings += ["--data", corpus(tmp_path / "corpus"), "--admit", "earned", "--quorum", "1"]
+    settings += ["--set", f"audit.auditor={Ed25519Signer.generate().peer_id}"]
+    server = start(home, "server", "host", *settings, *key, "--public-name", internet.addresses[0], "--skip-check")
+    server.wait("the join command", lambda: f"atoll node {url}" in server.out.read_text())
+
+    node = "node", url, "--device", "cpu", "--threads", "1", "--log", "plain"
+    paused = tmp_path / "early" / "paused"
+    paused.parent.mkdir()
+    paused.touch()
+    early = start(abroad, "early", *node)
+    early.wait("its reason", lambda: "it joins the line when it can train" in early.out.read_text())
+    assert not early.all("ticket")
+    paused.unlink()
+    early.wait_for("start")
+    late = start(abroad, "late", *node)
+    late.wait_for("queued", place=1)
+
+    paused.touch()
+    late.wait_for("ticket")
+    assert server.all("seat", held=False, reason="it rests")
+    early.wait("its new start", lambda: early.last("queued")["t"] > early.last("start")["t"])
+    assert "it joins the line when it can train" in early.last("queued")["reason"]
+    paused.unlink()
+    early.wait_for("queued", place=1)
 
 
 def unprotected(page):

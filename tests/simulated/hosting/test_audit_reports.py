@@ -157,7 +157,7 @@ def test_every_report_follows_a_removal_and_its_pardon(run, capsys):
         assert (cheat in passed, passed[honest], status["live"]) == (False, 2, 2)
         assert [(row["peer"], row["removed"]) for row in status["suspects"]] == [(cheat, True)]
         assert (status["audits"]["auditor"], status["audits"]["count"]) == (AUDITOR.peer_id, 3)
-        assert all(words in " ".join(text.split()) for words in (FIGURES, "audits passed", "has had 3 audits"))
+        assert all(words in " ".join(text.split()) for words in (FIGURES, "audits passed", "has done 3 audits"))
         before, after = await run.polled()
         assert before - after == {cheat}
 

@@ -8,6 +8,7 @@ from unittest import mock
 
 import pytest
 from blake3 import blake3
+from msgspec.structs import replace
 
 from atoll.protocol.audit import auditor
 from atoll.protocol.audit.gate import Attendance, Gate
@@ -17,13 +18,17 @@ from atoll.protocol.base.errors import ManifestError, RunOver, TicketRefused, Us
 from atoll.protocol.membership import newcomers
 from atoll.protocol.membership.admission import TicketAdmission
 from atoll.protocol.membership.newcomers import Wait
+from atoll.protocol.membership.resting import TELL_EVERY, tell_resting
 from atoll.protocol.phases.gossip import PhaseGossip
 from atoll.protocol.phases.log import PhaseLog
+from atoll.protocol.rules.phases import base_at
 from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.watch.about import Recruiting
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer
+from atoll.protocol.wire.messages import GENESIS, decode, encode
 from atoll.protocol.wire.ticket import make_tenure
+from atoll.protocol.wire.transition import seal
 
 from ..earned import invitations
 from ..swarm import manifest as simulated_manifest
@@ -44,13 +49,14 @@ def earned_manifest(**rules):
 class Run:
     """``founders`` are the invited nodes. Every admitted node counts as being there until it crashes."""
 
-    def __init__(self, founders=2, servers=(BOOTSTRAP,), has_auditor=True):
-        self.manifest = earned_manifest()
+    def __init__(self, founders=2, servers=(BOOTSTRAP,), has_auditor=True, auditor_role="observer", **rules):
+        self.manifest = earned_manifest(**rules)
         self.network = SimNetwork()
         self.servers = [server.peer_id for server in servers]
         self.private, self.public = invitations(self.manifest, servers)
         self.files, self.admissions, self.keepers, self.gates, self.places, self.errors = {}, {}, {}, {}, {}, {}
-        self.inside, self.staying = set(), set()
+        self.inside, self.staying, self.resting = set(), set(), set()
+        self.activity = Activity()
         self.newest = None
         """The commit that the servers see."""
         for number, server in enumerate(servers):
@@ -58,7 +64,7 @@ class Run:
         for number in range(founders):
             self.start(f"founder{number}", self.private)
         if has_auditor:
-            self.start("auditor", self.private, role="observer")
+            self.start("auditor", self.private, role=auditor_role)
 
     def _note(self, name, event, /, **fields):
         if event == "queued":
@@ -68,8 +74,9 @@ class Run:
         file, events = self.files.setdefault(name, MemoryFile()), partial(self._note, name)
         self.admissions[name] = TicketAdmission(transport, signer, self.manifest, self.servers, file, events)
         self.admissions[name].awaits_extension = name in self.staying
+        self.admissions[name].why_resting = lambda: "it is night" if name in self.resting else ""
         await self.admissions[name].join(role, invitation, 60.0)
-        if role in ("bootstrap", "observer"):
+        if role in ("bootstrap", "observer") or name == "auditor":
             log = PhaseLog(self.manifest, signer)
             gossip = await PhaseGossip(transport, log, bootstrap=self.servers, events=events).__aenter__()
             self.keepers[name] = await AuditKeeper(gossip, signer, is_bootstrap=role == "bootstrap").__aenter__()
@@ -91,8 +98,10 @@ class Run:
                     self.inside.add(name)
                 while True:
                     if name == "auditor":
-                        await self.keepers[name].publish([Activity()])
-                    await asyncio.sleep(30.0)
+                        await self.keepers[name].publish([self.activity])
+                    if name in self.resting:
+                        await tell_resting(transport, self.servers)
+                    await asyncio.sleep(TELL_EVERY if name in self.resting else 30.0)
                     transport.admission.check()
             except (TicketRefused, RunOver) as error:
                 self.inside.discard(name)
@@ -111,15 +120,23 @@ class Run:
 
     async def judge(self, name, *, passes):
         peer = signer_of(name).peer_id
-        record = TrackRecord(peer, passed=1) if passes else TrackRecord(peer, failed=(FailedAudit(0, 1, "replay"),))
+        before = self.keepers["auditor"].records().get(peer, TrackRecord(peer))
+        record = replace(before, passed=1) if passes else replace(before, failed=(FailedAudit(0, 1, "replay"),))
         await self.network.hosts["auditor"].run(lambda transport: self.keepers["auditor"].publish([record]))
         if not passes:
             self.crash(name)
         await asyncio.sleep(25)
 
+    def change(self, name, **tables):
+        """Let one peer hear of a new phase, which the others then fetch."""
+        log = self.keepers[name].gossip.log
+        base = base_at(log.newest.manifest, GENESIS, bytes(32), 0, 0)
+        transition = log.newest.next_transition("set", [base], now=0, settings=log.newest.manifest.replace(**tables))
+        assert log.add(seal(transition, OWNER))
+
     @property
     def strangers(self):
-        return {name for name in self.inside if not name.startswith("founder")}
+        return {name for name in self.inside if not name.startswith(("founder", "auditor"))}
 
     def is_served(self, name, service="sync/1", by="founder0"):
         return self.admissions[by].allows(signer_of(name).peer_id, service)
@@ -209,6 +226,99 @@ async def test_a_wasted_seat_costs_its_network_an_hour_but_its_holder_gets_a_sec
     await asyncio.sleep(15)
     assert run.strangers == set()
     assert run.places["a"]["seconds"] > 3000
+
+
+@in_a_run()
+async def test_a_stranger_that_rests_asks_for_no_seat_until_it_can_train(run):
+    run.resting.add("night")
+    await line_up(run, "night", "ready")
+    assert run.strangers == {"ready"}
+    assert run.places["night"]["place"] == 0
+    assert "it is night" in run.places["night"]["reason"]
+    await run.judge("ready", passes=True)
+    assert run.strangers == {"ready"}
+    run.resting.clear()
+    await asyncio.sleep(15)
+    assert run.strangers == {"ready", "night"}
+
+
+@in_a_run({"WASTED_AFTER": 30.0, "IDLE_ROUNDS": 0})
+async def test_a_newcomer_that_begins_to_rest_gives_way_without_a_penalty(run):
+    await line_up(run, "a", "twin", origins=["10.0.0.1", "10.0.0.2"])
+    await asyncio.sleep(60)
+    assert run.strangers == {"a"}
+    run.resting.add("a")
+    await asyncio.sleep(70)
+    assert run.strangers == {"twin"}
+    assert run.errors["a"].reason == "lapsed"
+    run.start("a", origin="10.0.0.1")
+    await run.judge("twin", passes=True)
+    assert run.strangers == {"twin"}
+    run.resting.clear()
+    await asyncio.sleep(15)
+    assert run.strangers == {"twin", "a"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_running", [True, False])
+def test_a_newcomer_that_has_kept_its_seat_through_a_rest_is_not_idle(monkeypatch, is_running):
+    monkeypatch.setattr(newcomers, "STALLED_AFTER", 300.0)
+    run = Run()
+
+    async def scenario():
+        await line_up(run, "a")
+        if is_running:
+            run.resting.add("a")
+        else:
+            run.crash("a")
+        await asyncio.sleep(620)
+        run.resting.clear()
+        if not is_running:
+            run.start("a")
+        await asyncio.sleep(70)
+        await line_up(run, "b")
+        assert run.strangers == {"a"}
+
+    run.network.run(scenario())
+
+
+@in_a_run(founders=0, auditor_role="member", quorum=3)
+async def test_strangers_fill_the_quorum_without_a_node_that_audits(run):
+    run.activity = Activity(obstacle="the run needs this node for its quorum of 3")
+    await line_up(run, "a", "b", "c", "d")
+    assert run.strangers == {"a", "b", "c"}
+
+
+@in_a_run()
+async def test_after_the_audits_end_the_former_auditor_accuses_nobody_and_a_named_stranger_needs_a_pardon(run):
+    await line_up(run, "a")
+    await run.judge("a", passes=True)
+    await run.judge("a", passes=False)
+    run.change("server0", audit={"auditor": ""})
+    await asyncio.sleep(65)
+    await run.judge("founder0", passes=False)
+    assert [peer for peer, record in run.keepers["server0"].records().items() if record.is_named] == [
+        signer_of("a").peer_id
+    ]
+    assert not run.admissions["server0"].dismissed
+    assert not run.is_served("a", by="founder1")
+    run.start("a")
+    await asyncio.sleep(15)
+    assert run.places["a"]["reason"] == Wait.NAMED.value
+    run.change("server0", audit={"pardoned": [f"{signer_of('a').peer_id}@2"]})
+    await asyncio.sleep(65)
+    assert run.admissions["server0"].admits(signer_of("a").peer_id)
+
+
+@in_a_run()
+async def test_the_highest_counts_of_an_earlier_auditor_do_not_stop_a_new_one(run):
+    await line_up(run, "a")
+    peer, most = signer_of("a").peer_id, 2**63 - 1
+    await run.keepers["auditor"].publish([TrackRecord(peer, passed=most, withheld=most)])
+    successor = auditor.Auditor(run.keepers["auditor"], None, None)
+    record = successor._record_of(peer)
+    assert decode(encode(replace(record, passed=record.passed + 1, withheld=record.withheld + 1)), TrackRecord, peer)
+    assert successor._passes_of(peer, run.manifest) == auditor.MAX_PASSES
 
 
 @in_a_run()

@@ -13,6 +13,7 @@ from atoll.node.organiser.steering.changes import Change
 from atoll.protocol.audit.keeper import AuditKeeper
 from atoll.protocol.audit.records import Activity, FailedAudit, TrackRecord, sign_record
 from atoll.protocol.base.errors import ManifestError, UsageError
+from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.identity import FastSigner
 
 from ..arithmetic import ArithmeticToy
@@ -120,7 +121,7 @@ def test_the_preview_warns_of_an_auditor_that_the_quorum_needs(nodes, is_warned)
     after = audited(before, "p0")
     records = [SimpleNamespace(peer=peer_id(f"p{number}"), state="training") for number in range(nodes)]
     steering = SimpleNamespace(records=records, audit_book=partial(asyncio.sleep, 0))
-    phase = SimpleNamespace(manifest=before)
+    phase = Phase.first_of(before)
     proposal = SimpleNamespace(phase=phase, settings=after, fields={}, notes=[], warnings=[])
     asyncio.run(_explain(steering, proposal, {}))
     assert any("quorum of 2" in warning for warning in proposal.warnings) == is_warned

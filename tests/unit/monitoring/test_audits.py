@@ -175,7 +175,7 @@ def test_an_obstacle_is_told_without_addresses_or_markup(run):
 def test_a_new_auditor_does_not_inherit_the_last_ones_report():
     earlier = book_of([Activity(audits=2, obstacle="no memory")], auditor=Ed25519Signer.generate())
     found = audits_of(earlier, Phase.first_of(auditable(audit={"auditor": AUDITOR.peer_id})))
-    assert (found.active_at, found.activity.obstacle, found.activity.audits) == (None, "", 2)
+    assert (found.active_at, found.activity.obstacle, found.activity.audits) == (None, "", 0)
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ import pytest
 
 from atoll.protocol.audit import book as book_module
 from atoll.protocol.audit.book import AuditBook
-from atoll.protocol.audit.records import FailedAudit, TrackRecord, sign_record
+from atoll.protocol.audit.records import Activity, FailedAudit, TrackRecord, sign_record
 from atoll.protocol.base.errors import ManifestError, PeerMisbehaved
 from atoll.protocol.rules.phases import Phase, base_at
 from atoll.protocol.wire.identity import Ed25519Signer
@@ -70,6 +70,32 @@ def test_a_pardon_voids_earlier_failures_but_not_later_ones(book):
     assert book.records(pardoned)[CHEAT.peer_id].credited(1000) == 1000
     book.add([signed(named(phase=1), serial=6)], pardoned, OWNER)
     assert CHEAT.peer_id in book.removed(pardoned)
+
+
+@pytest.mark.parametrize("dated", [2, 1_000_000])
+@pytest.mark.parametrize("successor", ["", SUCCESSOR.peer_id])
+def test_a_failure_that_is_dated_after_its_auditors_last_phase_never_counts(dated, successor):
+    book = AuditBook()
+    book.add([signed(named(phase=dated))], FIRST, OWNER)
+    phase = after(FIRST, audit={"auditor": successor})
+    for seed in range(3):
+        assert book.records(phase)[CHEAT.peer_id].credited(1000) == 1000
+        phase = after(phase, budget={"rounds": 50 + seed})
+
+
+def test_a_former_auditor_removes_nobody_where_seats_are_earned(book):
+    first = Phase.first_of(MANIFEST.replace(access={"admit": "earned"}, round={"allowance": 1}))
+    assert list(book.removed(first)) == [CHEAT.peer_id]
+    phase = after(first, audit={"auditor": ""})
+    book.add([signed(named("victim"), 6, run_id=first.first.run_id)], phase, OWNER)
+    assert book.removed(phase) == {}
+
+
+def test_a_new_auditor_takes_over_no_report(book):
+    book.add([signed(Activity(audits=2**63 - 1, obstacle="none works"), 2**62)], FIRST, OWNER)
+    assert book.activity(after(FIRST, audit={"auditor": ""})).obstacle == "none works"
+    phase = after(FIRST, audit={"auditor": SUCCESSOR.peer_id})
+    assert (book.activity(phase), book.active_at(phase)) == (Activity(), None)
 
 
 def test_a_replaced_auditor_can_accuse_nobody_new(book):
