@@ -7,8 +7,8 @@ Start at :func:`.loader.open_samples`, which returns the samples of any run. The
   :mod:`.survey` and :mod:`.hub` build the :mod:`.index` that a manifest pins, :mod:`.schedule` maps sample units to
   shards, and :mod:`.shards` tokenises those into a :mod:`.cache`. :mod:`.sequences` packs whole examples
   into sequences, and :mod:`.counting` records their number in the index, and what :mod:`.sparing` holds out. Before
-  any of that, :mod:`.own_files` leaves out secrets, and has :mod:`.conversion` turn workbooks, documents and chat
-  exports into plain files.
+  any of that, :mod:`.own_files` leaves out secrets and what :mod:`.export_files` finds, and has :mod:`.conversion`
+  turn workbooks, documents and chat exports into plain files.
 
 :mod:`.rehearsal` adds ordinary conversations to the batches of a chat model.
 
@@ -40,6 +40,7 @@ from .losses import TOO_SMALL, large_losses, loss_warnings
 from .pinning import pin_sharded, read_pinned
 from .secret_files import why_secret
 from .selection import is_clutter
+from .shared_exports import refuse_exports
 from .survey import Survey, survey_local
 from .tokens.tokenizer import ByteTokenizer
 
@@ -68,7 +69,7 @@ def pin(config: DataConfig) -> DataConfig:
     """Return ``config`` with the hash of the files on this machine. Sharded data is pinned for the byte tokenizer.
 
     Raises:
-        DataError: There is no usable text, or there is a private key among the files.
+        DataError: There is no usable text, or there is a secret or a chat export among the files.
     """
     if config.is_sharded:
         return pin_sharded(config, ByteTokenizer())
@@ -76,6 +77,7 @@ def pin(config: DataConfig) -> DataConfig:
     if config.source == "text" and config.path is not None:
         text.refuse_keys(Path(config.path))
         _refuse_secrets(Path(os.path.expanduser(config.path)), files)
+        refuse_exports(Path(os.path.abspath(os.path.expanduser(config.path))), [file.name for file in files])
     _split(files, config, 0)
     python = platform.python_version() if config.source == "stdlib" else None
     return config.model_copy(update={"files": list_hash(files), "python": python, "count": len(files)})

@@ -22,6 +22,7 @@ class Candidate:
         split: What the file is used for. It is None until that is decided.
         column: The key of the text column, or None if the file has not been looked into.
         root: The path that the user has named, under which the file was found.
+        nearest_root: The innermost of the named folders that hold the file.
         original: The workbook, document or export of which ``path`` is the plain form.
         label: The path in which the name of a split is looked for, if that is not ``name``.
         is_titled: Whether its path names no split, whatever words it has.
@@ -42,6 +43,7 @@ class Candidate:
     is_titled: bool = False
     is_secret: bool = False
     emptied: Sequence[str] = ()
+    nearest_root: str = ""
 
     @property
     def found_at(self) -> Path | None:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import re
-from collections.abc import Hashable, Sequence
+from collections.abc import Collection, Hashable, Sequence
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
 
@@ -18,6 +17,7 @@ from atoll.protocol.sync.file_list import OnProgress
 from .candidates import Candidate, Selection
 from .conversion.output import Unreadable
 from .conversion.store import CHAT_EXPORT, WORKBOOK, Kind, convert, kind_of, version_for
+from .export_files import NOT_CONVERSATIONS, is_vendors_name, rest_as_released, rest_of_exports
 from .formats.columns import is_examples
 from .formats.documents import find_columns
 from .formats.streams import Source, stamp_of
@@ -26,37 +26,30 @@ from .secret_files import secret_within, why_secret
 from .unused_columns import reduce_sheet
 
 NO_COLUMN = "no text column"
+WAY_OUT_OF_AN_EXPORT = "to train on such a file, move it out of the export's folder, and name it with --data"
 LISTED = 5
 """The most files that one warning names."""
-_ACCOUNT_FILES = ("user.json", "users.json", "chat.html")
-"""One of these shows that a folder is a whole chat export."""
-_OF_AN_EXPORT = re.compile(r"[^/]*\.json|chat\.html|projects/[^/]*\.json")
-_FORMERLY_OF_AN_EXPORT = re.compile(rf"{_OF_AN_EXPORT.pattern}|(file[-_]|user-|dalle-generations/).*")
-_UUID = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
-_ID = r"(?![A-Z]?[a-z]+\b)[A-Za-z0-9]{20,}"
-"""The id of an upload or an account: 22 to 32 random letters and digits, and so no word."""
-_ONLY_OF_AN_EXPORT = re.compile(
-    rf"(textdocs/|file[-_]{_ID}|user-{_ID}|dalle-generations/|{_UUID}/|projects/{_UUID}).*"
-    r"|(message_feedback|model_comparisons|shared_conversations|group_chats|shopping|sora|projects|memories)\.json"
-)
-"""What is skipped beside the conversations even if the account's files have been deleted."""
 
 
-def prepare_own_files(selection: Selection, config: DataConfig, on_progress: OnProgress) -> None:
+def prepare_own_files(
+    selection: Selection, config: DataConfig, on_progress: OnProgress, released_roots: Collection[str] = ()
+) -> None:
     """Change ``selection`` so that it has only plain files that are no secrets, and warn of what that leaves out.
+
+    Under ``released_roots``, only those files of a chat export are left out that 0.9.0 has known.
 
     Raises:
         DataError: A file that the user has named cannot be converted.
     """
     kinds = {file.name: kind for file in selection.files if not file.original and (kind := kind_of(_path(file)))}
     exports = [file for file in selection.files if kinds.get(file.name) is CHAT_EXPORT]
-    _skip_rest_of_exports(selection, exports, config)
+    _skip_rest_of_exports(selection, exports, config, released_roots)
     _convert_all(selection, kinds, config, on_progress)
     _skip_secrets(selection, config)
     if config.has_second_converters and config.source != "private":
         _empty_unused_columns(selection, config)
     if exports:
-        names = _listing([file.name for file in exports])
+        names = listing([file.name for file in exports])
         selection.warnings.append(f"the chats in {names} are personal, and {_exposure(config)}")
 
 
@@ -72,7 +65,7 @@ def warn_of_secrets_within(selection: Selection, config: DataConfig) -> None:
             found.append(f"{file.name} ({secret})")
     if found:
         selection.warnings.append(
-            f"there is a secret in {_listing(found)}; files are shared whole, so delete it there if it is real, "
+            f"there is a secret in {listing(found)}; files are shared whole, so delete it there if it is real, "
             f"because {_exposure(config)}"
         )
 
@@ -86,7 +79,8 @@ def _path(file: Candidate) -> Path:
     return Path(str(file.path))
 
 
-def _listing(items: Sequence[str]) -> str:
+def listing(items: Sequence[str]) -> str:
+    """Return the first few items for a message, and the number of the others."""
     more = f"; and {len(items) - LISTED:,} more" if len(items) > LISTED else ""
     return printable("; ".join(items[:LISTED])) + more
 
@@ -98,26 +92,30 @@ def _exposure(config: DataConfig) -> str:
     return "everybody who can join the run can download the text; in an open run, that is anybody with its address"
 
 
-def _skip_rest_of_exports(selection: Selection, exports: Sequence[Candidate], config: DataConfig) -> None:
-    """Skip the account's details, its uploads and the page with all branches, which lie beside the conversations."""
-    is_former = not config.has_second_converters
-    parts = set()
-    for export in exports:
-        folder = _path(export).parent
-        if any((folder / name).exists() for name in _ACCOUNT_FILES):
-            parts.add((folder, _FORMERLY_OF_AN_EXPORT if is_former else _OF_AN_EXPORT))
-        if not is_former:
-            parts.add((folder, _ONLY_OF_AN_EXPORT))
-    names = {file.name for file in exports}
-
-    def reason(file: Candidate) -> str | None:
-        path = _path(file)
-        inside = [(path.relative_to(folder), pattern) for folder, pattern in parts if path.is_relative_to(folder)]
-        is_part = any(pattern.fullmatch(name.as_posix()) for name, pattern in inside)
-        is_wanted = file.is_named or file.name in names
-        return "in a chat export, but not its conversations" if is_part and not is_wanted else None
-
-    selection.skip(reason)
+def _skip_rest_of_exports(
+    selection: Selection, exports: Sequence[Candidate], config: DataConfig, released_roots: Collection[str]
+) -> None:
+    """Skip all files of chat exports but their conversations, and say how to use those that are the user's own."""
+    conversations = {_path(file) for file in exports}
+    rest = rest_of_exports([file for file in selection.files if not file.original], conversations)
+    released = [file for file in selection.files if file.root in released_roots]
+    formerly_skipped = rest_as_released(released, conversations, is_first=not config.has_second_converters)
+    kept = [file.name for file in released if file.name in rest and file.name not in formerly_skipped]
+    skipped = (rest.keys() - kept) | formerly_skipped
+    # The user's own files come first, because a few of them would be lost among hundreds of uploads.
+    left_out = sorted((name for name in rest if name in skipped), key=lambda name: (is_vendors_name(name), name))
+    selection.skip(lambda file: NOT_CONVERSATIONS if file.name in skipped else None)
+    if kept:
+        selection.warnings.append(
+            f"the run keeps {several(len(kept), 'file')} from the folder of a chat export, which a new run would leave "
+            f"out: {listing(kept)}; {_exposure(config)}"
+        )
+    if left_out:
+        folders = listing(sorted({str(rest[name]) for name in left_out}))
+        selection.warnings.append(
+            f"left out {several(len(left_out), 'file')} in {folders}, because only the conversations of a chat export "
+            f"are used: {listing(left_out)}; {WAY_OUT_OF_AN_EXPORT}"
+        )
 
 
 def _skip_secrets(selection: Selection, config: DataConfig) -> None:
@@ -127,9 +125,9 @@ def _skip_secrets(selection: Selection, config: DataConfig) -> None:
         file.is_secret = True
     selection.skip(lambda file: f"a secret: {reasons[file.name]}" if file.is_secret and not file.is_named else None)
     if left_out := [f"{file.name} ({reasons[file.name]})" for file in secrets if not file.is_named]:
-        selection.warnings.append(f"left out {several(len(left_out), 'file')} with secrets: {_listing(left_out)}")
+        selection.warnings.append(f"left out {several(len(left_out), 'file')} with secrets: {listing(left_out)}")
     if used := [f"{file.name} ({reasons[file.name]})" for file in secrets if file.is_named]:
-        selection.warnings.append(f"you have named a secret as data: {_listing(used)}; {_exposure(config)}")
+        selection.warnings.append(f"you have named a secret as data: {listing(used)}; {_exposure(config)}")
 
 
 def _empty_unused_columns(selection: Selection, config: DataConfig) -> None:
@@ -171,9 +169,9 @@ def _convert_all(selection: Selection, kinds: dict[str, Kind], config: DataConfi
         files += [part for part in parts if part.name not in selection.skipped]
     selection.files = files
     if refusals:
-        selection.warnings.append(f"cannot convert {several(len(refusals), 'file')}: {_listing(refusals)}")
+        selection.warnings.append(f"cannot convert {several(len(refusals), 'file')}: {listing(refusals)}")
     if losses:
-        selection.warnings.append(_listing(losses))
+        selection.warnings.append(listing(losses))
 
 
 def _plain_forms(file: Candidate, kind: Kind, parts: dict[str, Path]) -> list[Candidate]:

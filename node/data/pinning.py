@@ -36,7 +36,7 @@ from .released_choice import is_unchanged_since
 from .row_cache import survey_once
 from .samples import bos_of
 from .schedule import FEW_PARTS as FEW_PARTS
-from .selection import as_released, local_candidates, select
+from .selection import RELEASES, as_released, local_candidates, select
 from .shards import schedule_of
 from .sources import has_sources, survey_sources
 from .survey import Survey, survey_local
@@ -293,18 +293,29 @@ def open_index(
 
 
 def _survey_as_before(config: DataConfig, tokenizer: Tokenizer, context: int | None, known: Sequence[Path]) -> Survey:
-    """Survey a node's files. They are chosen as in 0.7.0 if only that gives the index that the node must have."""
+    """Survey a node's files. They are chosen as in an earlier release if only that gives the expected index."""
     paths = local_paths(config.path, config.val_path)
     expected = config.files
     if config.source == "private":  # Private data pins nothing, so it keeps its files until the user changes them.
         earlier = next((index for index in known if is_unchanged_since(index, paths)), None)
         expected = hashlib.sha256(earlier.read_bytes()).hexdigest() if earlier else None
-    survey = survey_once(_survey, config, tokenizer, context)
-    if paths and expected not in (None, survey.index.digest()):
-        with as_released(paths), contextlib.suppress(DataError):
-            released = survey_once(_survey, config, tokenizer, context)
-            if released.index.digest() == expected:
-                survey = released
+
+    def released() -> Survey | None:
+        for release in RELEASES if paths and expected is not None else ():
+            with as_released(paths, release), contextlib.suppress(DataError):
+                found = survey_once(_survey, config, tokenizer, context)
+                if found.index.digest() == expected:
+                    return found
+        return None
+
+    try:
+        survey = survey_once(_survey, config, tokenizer, context)
+    except DataError:  # All files of the run may be left out today.
+        if (kept := released()) is None:
+            raise
+        survey = kept
+    if survey.index.digest() != expected:
+        survey = released() or survey
     _, on_survey = _watchers.get()
     on_survey(survey)
     return survey

@@ -1,4 +1,4 @@
-"""Finds the sources of a live run whose files were chosen by 0.7.0, and would be chosen otherwise today."""
+"""Finds the sources of a live run whose files an earlier release has chosen otherwise than this one would."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from atoll.protocol.base.errors import DataError
 from atoll.protocol.sync.file_list import SEPARATOR, local_paths, split_paths
 
 from .index import Index
-from .selection import as_released, local_candidates
+from .selection import RELEASES, Release, as_released, local_candidates
 from .survey import select_local
 
 _File = tuple[str, int, bool]
@@ -26,11 +26,11 @@ def is_unchanged_since(index: Path, paths: list[Path]) -> bool:
     return False
 
 
-def released_sources(config: DataConfig) -> list[Path]:
-    """Return the paths of pinned data that give their pinned files only within :func:`.as_released`."""
+def released_sources(config: DataConfig) -> dict[Path, Release]:
+    """Return the paths of pinned data that give their pinned files only as an earlier release chose them."""
     kept = cache_home() / "files" / str(config.files)
     if config.source != "files" or not kept.is_file():
-        return []
+        return {}
     index = Index.decode(kept.read_bytes())
     pinned = {
         (_last_part(member.file.name), member.file.size, shard.is_validation)
@@ -38,7 +38,7 @@ def released_sources(config: DataConfig) -> list[Path]:
         for member in members
     }
     groups = split_paths(config.path) if config.weights else [str(config.path)]
-    released = []
+    released: dict[Path, Release] = {}
     for number, group in enumerate(groups):
         paths = local_paths(group)
         held_out = local_paths(config.val_path)
@@ -47,11 +47,14 @@ def released_sources(config: DataConfig) -> list[Path]:
         places = {"path": SEPARATOR.join(map(str, paths)), "val_path": SEPARATOR.join(map(str, held_out))}
         source = config.of_source(number).model_copy(update=places)
         today = _chosen(source)
-        with as_released(paths + held_out):
-            before = _chosen(source)
-        is_of_today = before <= today <= pinned
-        if before and before <= pinned and not is_of_today:
-            released += paths + held_out
+        most = 0
+        for release in RELEASES:
+            with as_released(paths + held_out, release):
+                before = _chosen(source)
+            is_of_today = before <= today <= pinned
+            if len(before) > most and before <= pinned and not is_of_today:
+                most = len(before)
+                released |= dict.fromkeys(paths + held_out, release)
     return released
 
 

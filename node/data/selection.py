@@ -10,20 +10,22 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import replace
 from pathlib import Path
+from typing import Literal
 
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import human_bytes
-from atoll.protocol.sync.file_list import OnProgress, portable_name, walk
+from atoll.protocol.sync.file_list import OnProgress, portable_name, split_paths, walk
 
 from .candidates import Candidate, Selection
+from .export_files import NOT_CONVERSATIONS
 from .formats.card import Configuration, card_splits, configurations, read_card
 from .formats.documents import NoTextColumn, find_columns, format_of
 from .formats.saved import leftovers
 from .formats.streams import Source, detect_encoding, head_of, plain_name
 from .layout import MORE_SPLITS, SPLITS, Split, components, named_for_splits, words_of
-from .own_files import NO_COLUMN, prepare_own_files
+from .own_files import NO_COLUMN, WAY_OUT_OF_AN_EXPORT, prepare_own_files
 
 _BY_PRIORITY: tuple[Split, ...] = ("test", "validation", "train")
 MAX_FILES = 200_000
@@ -60,21 +62,31 @@ _LFS_POINTER = b"version https://git-lfs.github.com/spec/"
 
 
 Adjust = Callable[[list[Candidate]], list[Candidate]]
-kept_roots: ContextVar[frozenset[str]] = ContextVar("kept_roots", default=frozenset())
-"""The absolute paths that are inside :func:`as_released`."""
+Release = Literal["0.7.0", "0.9.0"]
+RELEASES: tuple[Release, ...] = ("0.9.0", "0.7.0")
+"""The last releases with each earlier way to choose files. Their runs keep those files.
+
+0.9.0 leaves out only the files of a chat export that it knows. 0.7.0 converts nothing, looks for no secret, and counts
+the names of splits in any folder.
+"""
+kept_roots: ContextVar[frozenset[tuple[str, Release]]] = ContextVar("kept_roots", default=frozenset())
+"""The absolute paths that are inside :func:`as_in_releases`, each with its release."""
 
 
 @contextlib.contextmanager
-def as_released(paths: Iterable[str | Path]) -> Iterator[None]:
-    """Within the block, choose the files at ``paths`` as 0.7.0 did, so that a run of that release keeps its files.
-
-    Nothing is converted, no secret is looked for, and the names of splits count in any folder.
-    """
-    token = kept_roots.set(frozenset(os.path.abspath(os.path.expanduser(path)) for path in paths))
+def as_in_releases(releases: Mapping[Path, Release]) -> Iterator[None]:
+    """Within the block, choose the files at each path as its release did."""
+    roots = frozenset((os.path.abspath(os.path.expanduser(path)), release) for path, release in releases.items())
+    token = kept_roots.set(roots)
     try:
         yield
     finally:
         kept_roots.reset(token)
+
+
+def as_released(paths: Iterable[str | Path], release: Release = "0.7.0") -> contextlib.AbstractContextManager[None]:
+    """Return :func:`as_in_releases` for paths of one release."""
+    return as_in_releases({Path(path): release for path in paths})
 
 
 def is_clutter(name: str, *, descriptions: bool = True) -> str | None:
@@ -103,8 +115,10 @@ def local_candidates(paths: Sequence[str | Path], val_paths: Sequence[str | Path
                     name = f"_/{name}"
                 names.add(name)
                 found[real] = Candidate(name, path.stat().st_size, path, is_named=is_file, split=split, root=str(root))
-            elif is_file and str(root) not in kept_roots.get():  # It is named after its folder.
+            elif is_file and (str(root), "0.7.0") not in kept_roots.get():  # It is named after its folder.
                 found[real].is_named = True
+            if not is_file and len(str(root)) > len(found[real].nearest_root):
+                found[real].nearest_root = str(root)
     return sorted(found.values(), key=lambda file: file.name)
 
 
@@ -180,7 +194,7 @@ def select(
 
 def _is_own(file: Candidate) -> bool:
     """Return whether a file may be any file of the user's. One on the Hub is part of a data set."""
-    return file.path is not None and file.root not in kept_roots.get()
+    return file.path is not None and (file.root, "0.7.0") not in kept_roots.get()
 
 
 def _prepare(selection: Selection, config: DataConfig, on_progress: OnProgress) -> None:
@@ -189,12 +203,15 @@ def _prepare(selection: Selection, config: DataConfig, on_progress: OnProgress) 
     selection.files = [file for file in selection.files if _is_own(file)]
     selection.skip(lambda file: None if file.is_named else _by_name(file))
     selection.skip(lambda file: None if file.size else "empty")
-    prepare_own_files(selection, config, on_progress)
+    selection.skip(lambda file: _ARCHIVE if plain_name(file.name).endswith(_ARCHIVES) else None)
+    prepare_own_files(selection, config, on_progress, {root for root, _ in kept_roots.get()})
     selection.files += others
 
 
 def _way_out(selection: Selection, config: DataConfig) -> str:
     """Return the end of the error for data without a training file. It advises naming a file only if that works."""
+    if NOT_CONVERSATIONS in selection.skipped.values():
+        return f"; {WAY_OUT_OF_AN_EXPORT}"
     unnamed = [file for file in selection.found.values() if not file.is_named and not file.is_secret]
     fault = ""
     for file in unnamed[:5]:
@@ -311,7 +328,11 @@ def check_all_used(
         root = Path(os.path.abspath(os.path.expanduser(given)))
         own = [file.name for file in candidates if file.found_at and file.found_at.is_relative_to(root)]
         reasons = {name: selection.skipped[name] for name in own if name in selection.skipped}
-        if own and len(reasons) == len(own) and set(reasons.values()) != {"test split"}:
+        # The shell names every part of an export for export/*, and a warning lists those.
+        is_validation = str(given) in split_paths(config.val_path if config else None)
+        is_expected = set(reasons.values()) == {"test split"}
+        is_expected |= NOT_CONVERSATIONS in reasons.values() and not is_validation
+        if own and len(reasons) == len(own) and not is_expected:
             files = Selection(skipped=reasons, found={file.name: file for file in candidates if file.name in reasons})
             way_out = _way_out(files, config or DataConfig(source="files")).replace("; name", ", or name", 1)
             cause = printable(f"{own[0]}: {reasons[own[0]]}")

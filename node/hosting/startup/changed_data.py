@@ -13,6 +13,7 @@ from pathlib import Path
 from atoll.node.data.converted_files import locate_copy, original_names
 from atoll.node.models.config import DataConfig
 from atoll.node.monitor.command_warnings import print_warning
+from atoll.node.organiser.drafts.data_checks import privacy_warnings
 from atoll.protocol.base.errors import DataChanged, DataError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES, locate_pieces, read_list
@@ -24,6 +25,12 @@ from .context import Host
 
 _OF_THE_RUN = ("publish", "invitation", "delegation", "peer", "tensorboard")
 """How the names begin of the server's options that do not carry over to another run."""
+
+
+def warn_of_private_files(host: Host) -> None:
+    """Warn if a run that an earlier release has signed shares private files of a chat export."""
+    for warning in privacy_warnings(host.folder.newest_phase().manifest, host.folder.files, host.folder.uploads):
+        print_warning(warning)
 
 
 def check_data(host: Host) -> None:

@@ -20,6 +20,7 @@ from atoll.node.data.pinning import as_list, old_faults, read_pinned, repeat_war
 from atoll.node.data.schedule import MANY_EPOCHS as MANY_EPOCHS
 from atoll.node.data.selection import local_candidates
 from atoll.node.data.shards import schedule_for, schedule_of
+from atoll.node.data.shared_exports import export_warnings
 from atoll.node.data.survey import Survey
 from atoll.node.data.tokens.templates import pin_template, with_needed_template
 from atoll.node.data.tokens.tokenizer import load_tokenizer
@@ -260,6 +261,19 @@ def survey_warnings(survey: Survey) -> list[str]:
 
 
 def data_warnings(manifest: Manifest, folder: Path | None = None) -> list[str]:
+    """Return warnings about the data that a manifest pins. ``folder`` holds its pinned files."""
+    return [*privacy_warnings(manifest, folder), *_reading_warnings(manifest, folder)]
+
+
+def privacy_warnings(manifest: Manifest, *folders: Path | None) -> list[str]:
+    """Return a warning if a run shares private files of a chat export. One of ``folders`` may hold its file list."""
+    if is_module(manifest.model):
+        return []
+    data = DataConfig.from_table(manifest.data)
+    return export_warnings(data, read_pinned(data, *(folder / str(data.files) for folder in folders if folder)))
+
+
+def _reading_warnings(manifest: Manifest, folder: Path | None) -> list[str]:
     """Return warnings about a manifest that trains on the wrong tokens, or whose examples were counted otherwise."""
     tables = Tables.of(manifest.model_dump())
     data, context = tables.data, tables.model.context

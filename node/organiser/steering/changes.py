@@ -12,7 +12,7 @@ from atoll.monitoring.phase_rows import settings_of
 from atoll.node.data.conversion.store import kind_of
 from atoll.node.data.pinning import absolute
 from atoll.node.data.released_choice import released_sources
-from atoll.node.data.selection import as_released, local_candidates
+from atoll.node.data.selection import Release, as_in_releases, local_candidates
 from atoll.node.models.config import InnerConfig
 from atoll.node.models.data_config import SHARDED, DataConfig
 from atoll.node.models.module_config import is_module
@@ -139,9 +139,9 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
     raw = _with(raw, {key: value for key, value in _round_sizes(current, values).items() if key not in values})
     raw = _with(raw, _following(before, raw, values.keys()))
     has_new_data = any(key.startswith("data.") for key in changed)
-    released = _released_sources(current, values) if has_new_data else []
+    released = _released_sources(current, values) if has_new_data else {}
     if has_new_data:
-        with as_released(released):
+        with as_in_releases(released):
             raw["data"] = _data_table(raw, values, changed)
         if "data.sampling" in changed and "data.val_path" not in values:
             _check_kept_validation(DataConfig.from_table(current.data), DataConfig.from_table(raw["data"]))
@@ -155,7 +155,7 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
         raw["state"]["layers"] = ()
     if not has_factors:
         raw["state"]["columns"] = ()
-    with as_released(released):
+    with as_in_releases(released):
         raw = complete(raw, digest=False) if has_new_data or is_reshaped else _with_defaults(raw)
     if share:
         raw["data"] = {**raw["data"], "rehearsal": share}
@@ -296,10 +296,10 @@ def _with_defaults(raw: Mapping[str, Any]) -> dict[str, Any]:
     return full | {name: raw[name] for name in ("model", "data", "inner")}
 
 
-def _released_sources(current: Manifest, values: Mapping[str, Any]) -> list[Path]:
-    """Return the sources that keep the files which 0.7.0 has chosen. --data without weights chooses them anew."""
+def _released_sources(current: Manifest, values: Mapping[str, Any]) -> dict[Path, Release]:
+    """Return the sources that keep the files which their release has chosen. --data without weights chooses anew."""
     if "data.path" in values and "weights" not in current.data and "data.weights" not in values:
-        return []
+        return {}
     return released_sources(DataConfig.from_table(current.data))
 
 

@@ -15,6 +15,7 @@ from openpyxl.styles import Font
 from atoll.node.data.conversion.output import FORMER, VERSION, Unreadable
 from atoll.node.data.conversion.store import convert, kind_of
 from atoll.node.data.pinning import open_index, pin_sharded
+from atoll.node.data.selection import as_released
 from atoll.node.data.tokens.tokenizer import ByteTokenizer
 from atoll.node.organiser.drafts.data_checks import survey_warnings
 from atoll.node.organiser.drafts.manifest_draft import build_manifest
@@ -412,14 +413,15 @@ def test_a_tag_that_an_answer_only_shows_stays(converted, answer):
 
 
 @pytest.mark.parametrize("account", [{}, {"user.json": "{}"}], ids=["without the account", "whole"])
-def test_the_uploads_and_canvases_of_an_export_are_skipped(tmp_path, account):
+def test_an_existing_run_skips_only_the_uploads_and_canvases_of_an_export(tmp_path, account):
     name = "Ab1" * 8
     uploads = ["textdocs/plan.md", f"file-{name}-cv.txt", f"file_{'0f' * 16}-cv.txt", f"user-{name}/file_00.txt"]
     own = ["file-sharing-rules.txt", "file_policy.txt", "notes.txt", "user-guide/boats.txt"]
     others = {name: TEXT + name for name in uploads + own}
     folder = put(tmp_path / "in", {"conversations.json": json.dumps([CHATGPT])} | others | account)
-    assert [file.name for file in survey(folder).selection.files] == ["conversations.json.jsonl", *own]
-    assert ("file_policy.txt" in survey(folder, sampling=2).selection.skipped) == bool(account)
+    with as_released([folder], "0.9.0"):
+        assert [file.name for file in survey(folder).selection.files] == ["conversations.json.jsonl", *own]
+        assert ("file_policy.txt" in survey(folder, sampling=2).selection.skipped) == bool(account)
 
 
 CONTACTS = [["question", "Phone", "answer", None], *([ask, "555 0100", tell, "rude"] for ask, tell in FAQ[1:])]

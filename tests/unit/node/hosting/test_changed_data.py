@@ -10,12 +10,13 @@ from pathlib import Path
 import pytest
 
 from atoll.__main__ import run
+from atoll.node.data.selection import as_released
 from atoll.node.monitor import status
 from atoll.protocol.base.state_folder import StateFolder
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.address import RunAddress
 from tests.support.hosting import SMALL, corpus
-from tests.unit.node.data.inputs import WRITTEN
+from tests.unit.node.data.inputs import WRITTEN, put
 
 pytestmark = pytest.mark.slow
 WORDS = [*SMALL, "--data", "corpus", "--admit", "ticket"]
@@ -61,6 +62,15 @@ def test_the_ways_forward(host):
     second = Manifest.load(Path("server-2/run.toml"))
     assert second.access.admit == "ticket"
     assert second.data["files"] != Manifest.load(folder.manifest).data["files"]
+
+
+def test_each_start_warns_of_the_private_files_that_a_run_shares(host):
+    corpus(Path("corpus"))
+    memories = json.dumps({"conversations_memory": "Ann owes the harbour master money. " * 20})
+    put(Path("corpus"), {"memories/ann.json": memories})
+    with as_released(["corpus"], "0.9.0"):
+        assert host(*WORDS).code == 0
+    assert "memories/ann.json" in host(*WORDS).err
 
 
 def test_an_edited_document_is_reported_and_the_run_keeps_its_text(host):

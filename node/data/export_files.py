@@ -1,0 +1,180 @@
+"""Finds the folders of unpacked chat exports, and the files in them that are not conversations.
+
+A vendor adds files without notice, so in such a folder only conversations are used. The names in this module never
+allow a file. They recognise a folder that lacks the conversations, and the vendor's files among named ones.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import re
+from collections.abc import Collection, Sequence
+from pathlib import Path
+
+from atoll.protocol.base.errors import DataError
+
+from .candidates import Candidate
+from .conversion.store import CHAT_EXPORT, kind_of
+from .formats.streams import Source, head_of
+
+NOT_CONVERSATIONS = "in a chat export, but not its conversations"
+
+_UUID = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
+_ID = r"(?![A-Z]?[a-z]+\b)[A-Za-z0-9]{20,}"
+"""The id of an upload or an account: 22 to 32 random letters and digits, and so no word."""
+_COPY = r"( ?\(\d+\)| \d+)?"
+"""What a browser or an unpacker adds to a name that is taken."""
+_CONVERSATIONS = re.compile(rf"conversations(-\d+)?{_COPY}\.json")
+_ARCHIVE = re.compile(rf"\w+-\d{{3}}{_COPY}")
+"""The folder of one of several archives, such as memories-000."""
+_PORTAL = "User Online Activity"
+"""The folder in which OpenAI's privacy portal puts the archive of the conversations."""
+_SIGNS = {
+    re.compile(rf"memories{_COPY}(\.json)?"): re.compile(rb'"(conversations_memory|project_memories|memory_files)"'),
+    re.compile(rf"projects{_COPY}(\.json)?"): re.compile(rb'(?s)"is_starter_project"|"prompt_template".*"docs"'),
+    re.compile(r"users?\.json"): re.compile(rb'"(verified_phone_number|chatgpt_plus_user)"'),
+    re.compile(r"manifest-.*\.json"): re.compile(rb'"export_url"'),
+    re.compile(r"chat\.html"): re.compile(rb"<title>ChatGPT Data Export"),
+}
+"""Names of files and folders that anybody may use, and the content with which they belong to an export."""
+_SAMPLED = 3
+"""The files of such a folder that are looked into."""
+_VENDORS_FILE = re.compile(
+    rf"(textdocs/|file[-_]{_ID}|user-{_ID}|dalle-generations/|{_UUID}/|(artifacts|claude_code_cloud)/.*\.json$).*"
+    rf"|(memories|projects|design_chats|reflections|artifacts){_COPY}/{_UUID}.*"
+    rf"|(conversations|memories|projects|light_metadata|design_chats|feedback|frames|claude_code_cloud)-\d+{_COPY}/.*"
+    rf"|({_PORTAL}|User Profile|Contact Info)/.*|chat\.html|manifest-{_UUID}.*|{_CONVERSATIONS.pattern}"
+    r"|(users?|user_settings|login_history|memories|projects|export_manifest|library_files|message_feedback|ads|sora"
+    r"|model_comparisons|shared_conversations|group_chats|shopping|codex|conversation_asset_file_names)\.json"
+)
+"""Paths within an export that are known to be the vendor's."""
+
+_ACCOUNT_FILES = ("user.json", "users.json", "chat.html")
+_BESIDE_ACCOUNT = re.compile(r"[^/]*\.json|chat\.html|projects/[^/]*\.json")
+_BESIDE_ACCOUNT_FIRST = re.compile(rf"{_BESIDE_ACCOUNT.pattern}|(file[-_]|user-|dalle-generations/).*")
+_BESIDE_CONVERSATIONS = re.compile(
+    rf"(textdocs/|file[-_]{_ID}|user-{_ID}|dalle-generations/|{_UUID}/|projects/{_UUID}).*"
+    r"|(message_feedback|model_comparisons|shared_conversations|group_chats|shopping|sora|projects|memories)\.json"
+)
+"""All that 0.8.0 and 0.9.0 have left out. The files of their runs depend on these patterns."""
+
+
+def rest_of_exports(files: Sequence[Candidate], conversations: Collection[Path]) -> dict[str, Path]:
+    """Return the folder of the export for each local file that must be left out, by the file's name.
+
+    A file or folder that the user has named within an export is the user's own, unless it is known to be the vendor's,
+    or is named together with such a file. The shell does the latter for ``export/*``.
+
+    Args:
+        files: The files of the data.
+        conversations: The paths of those that hold an export's conversations.
+    """
+    paths = {file.name: file.path for file in files if file.path and file.path not in conversations}
+    real = {folder: Path(os.path.realpath(folder)) for folder in {path.parent for path in paths.values()}}
+    exports, spread = _export_folders({*real, *real.values()}, {path.parent for path in conversations})
+    if not exports:
+        return {}
+
+    @functools.cache
+    def around(folder: Path) -> list[Path]:
+        return [export for export in (folder, *folder.parents) if export in exports]
+
+    named = {file.name: Path(str(file.path) if file.is_named else file.nearest_root or file.root) for file in files}
+    rest = {}
+    globbed: set[Path] = set()
+    for name, path in paths.items():
+        for place in (path, real[path.parent] / path.name):
+            for export in around(place.parent):
+                if _VENDORS_FILE.fullmatch(place.relative_to(export).as_posix()):
+                    rest[name] = export
+                    whole = {export} | ({export.parent} & spread)
+                    globbed |= {folder for folder in whole if not folder.is_relative_to(named[name])}
+    for name, path in paths.items():
+        for export in around(path.parent):
+            if export in globbed or export.is_relative_to(named[name]):
+                rest[name] = export
+    return rest
+
+
+def rest_by_names(names: Collection[str]) -> list[str]:
+    """Return those names in a pinned list that are a vendor's files, if the list has an export's conversations."""
+    if not any(_CONVERSATIONS.match(name.rpartition("/")[2]) for name in names):
+        return []
+    return [name for name in names if not name.endswith(f".json{CHAT_EXPORT.suffix}") and is_vendors_name(name)]
+
+
+def is_vendors_name(name: str) -> bool:
+    """Return whether a path ends like one of the files that exports are known to have."""
+    return any(map(_VENDORS_FILE.fullmatch, path_ends(name)))
+
+
+def path_ends(name: str) -> list[str]:
+    """Return a/b/c, b/c and c for a/b/c."""
+    parts = name.split("/")
+    return ["/".join(parts[start:]) for start in range(len(parts))]
+
+
+def rest_as_released(files: Sequence[Candidate], conversations: Collection[Path], *, is_first: bool) -> set[str]:
+    """Return the names of the files that 0.9.0 has left out of exports, or with ``is_first`` that 0.8.0 has."""
+    rules = []
+    for folder in {path.parent for path in conversations}:
+        if any((folder / name).exists() for name in _ACCOUNT_FILES):
+            rules.append((folder, _BESIDE_ACCOUNT_FIRST if is_first else _BESIDE_ACCOUNT))
+        if not is_first:
+            rules.append((folder, _BESIDE_CONVERSATIONS))
+    return {
+        file.name
+        for file in files
+        if file.path and not file.is_named and file.path not in conversations
+        for folder, pattern in rules
+        if file.path.is_relative_to(folder) and pattern.fullmatch(file.path.relative_to(folder).as_posix())
+    }
+
+
+def _export_folders(folders: set[Path], with_conversations: set[Path]) -> tuple[set[Path], set[Path]]:
+    """Return the exports among ``folders`` and above them, and those of them that have a subfolder for each archive.
+
+    Files outside the data count too, because the user may have named only a part of an export.
+    """
+    folders = folders | with_conversations
+    entries = {folder: _entries(folder) for folder in folders.union(*(folder.parents for folder in folders))}
+    archives = {folder / name for folder, names in entries.items() for name in names if _ARCHIVE.fullmatch(name)}
+    entries |= {archive: _entries(archive) for archive in archives - entries.keys()}
+
+    with_conversations = with_conversations | {folder for folder in entries if _has_chats(folder, entries[folder])}
+    exports = with_conversations | {folder for folder in entries if _has_sign(folder, entries[folder])}
+    # Each archive may have been unpacked into its own folder. The next one beside them may be of an unknown kind.
+    above_archives = {folder.parent for folder in exports & archives}
+    above_conversations = {folder.parent for folder in with_conversations}
+    above_other_parts = {folder.parent for folder in exports - with_conversations}
+    spread = above_archives | (above_conversations & above_other_parts)
+    return exports | spread, spread
+
+
+def _entries(folder: Path) -> list[str]:
+    with contextlib.suppress(OSError):
+        return sorted(name for name in os.listdir(folder) if not name.startswith("."))
+    return []
+
+
+def _has_chats(folder: Path, names: Sequence[str]) -> bool:
+    paths = (folder / name for name in names if _CONVERSATIONS.fullmatch(name))
+    return any(os.path.isfile(path) and kind_of(path) is CHAT_EXPORT for path in paths)
+
+
+def _has_sign(folder: Path, names: Sequence[str]) -> bool:
+    for pattern, content in _SIGNS.items():
+        for name in filter(pattern.fullmatch, names):
+            path = folder / name
+            inner = [path / entry for entry in _entries(path) if entry.endswith(".json")]
+            if any(content.search(_head(file)) for file in inner[:_SAMPLED] or [path]):
+                return True
+    return _PORTAL in names
+
+
+def _head(path: Path) -> bytes:
+    with contextlib.suppress(DataError):
+        return head_of(Source(path.name, path)) if os.path.isfile(path) else b""
+    return b""
