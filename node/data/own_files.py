@@ -26,7 +26,9 @@ from .secret_files import secret_within, why_secret
 from .unused_columns import reduce_sheet
 
 NO_COLUMN = "no text column"
-WAY_OUT_OF_AN_EXPORT = "to train on such a file, move it out of the export's folder, and name it with --data"
+WAY_OUT_OF_AN_EXPORT = (
+    "to train on such a file, move it out of the export's folder, rename it if it is the vendor's, and add it to --data"
+)
 LISTED = 5
 """The most files that one warning names."""
 

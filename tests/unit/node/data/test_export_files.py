@@ -101,9 +101,15 @@ def test_only_the_conversations_are_used(tmp_path, layout, naming):
     assert any(f"left out {len(LAYOUTS[layout]) - 1} files in {folder}," in warning for warning in found.warnings)
 
 
-@pytest.mark.parametrize("fields", [{"reader": 4, "sampling": 3}, {"reader": 4, "sampling": 2}, {}])
-def test_a_server_gets_nothing_else_under_any_rules(tmp_path, export, fields):
-    pinned = pin_sharded(config(**data_table(export), **fields, chat_template=TEMPLATE), ByteTokenizer())
+@pytest.mark.parametrize("fields", [{}, {"reader": 2}, {"reader": 4, "sampling": 2}])
+def test_an_older_protocol_gets_the_same_files(export, fields):
+    found = survey_of(config(**data_table(export), **fields), None)
+    assert [file.name for file in found.selection.files] == ["conversations.json.jsonl"]
+
+
+@pytest.mark.slow
+def test_a_server_gets_nothing_else(tmp_path, export):
+    pinned = pin_sharded(config(**data_table(export), reader=4, sampling=3, chat_template=TEMPLATE), ByteTokenizer())
     publish(pinned, files := tmp_path / "run.files")
     table = pinned.to_table()
     served = [piece.path for piece in locate_pieces(table, read_list(table, files), (), pinned=files)]
@@ -140,6 +146,8 @@ def test_the_users_own_files_are_named_first_and_can_be_included(export):
     assert used(export / "tides") == ["notes.md"]
     shutil.move(export / "tides", export.parent)
     assert used(export.parent) == ["export/conversations.json.jsonl", "tides/notes.md"]
+    (export / MEMORIES).rename(export.parent / "about me.json")
+    assert "about me.json" in used(export.parent)
 
 
 def test_the_names_of_an_export_alone_cost_no_file(tmp_path):
@@ -157,7 +165,9 @@ def test_text_in_memory_takes_no_export(export):
 
 @pytest.mark.parametrize("source", ["files", "private"])
 def test_a_node_of_an_existing_run_keeps_its_files(tmp_path, export, source):
-    data = config(reader=4, sampling=3, source=source, path=str(export), chat_template=TEMPLATE)
+    for name in ("conversations.json", "users.json"):  # Then a new run has no file at all.
+        (export / name).unlink()
+    data = config(reader=4, sampling=3, source=source, path=str(export))
     with as_released([export], "0.9.0"):
         before = survey_of(data, ByteTokenizer()).index
     assert MEMORIES in [file.name for file in before.files]

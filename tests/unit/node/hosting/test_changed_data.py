@@ -70,6 +70,7 @@ def test_each_start_warns_of_the_private_files_that_a_run_shares(host):
     put(Path("corpus"), {"memories/ann.json": memories})
     with as_released(["corpus"], "0.9.0"):
         assert host(*WORDS).code == 0
+    host(*WORDS)  # This is the restart within the first command, which repeats no warning.
     assert "memories/ann.json" in host(*WORDS).err
 
 
