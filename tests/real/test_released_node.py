@@ -78,15 +78,58 @@ def test_released_nodes_and_a_current_node_reach_the_same_state(tmp_path, source
     assert lost_fields("plain", runs.outputs) == []
 
 
+def assert_are_audited_and_agree(nodes):
+    """Check that the nodes have heard only of passed audits, and that both have trained the same state."""
+    assert [event for node in nodes for event in node.all("audited") if event["failures"]] == []
+    assert [event for node in nodes for event in node.all("lie") + node.all("refused")] == []
+    assert all(contributors(node) >= {each.peer for each in nodes} for node in nodes)
+    first, second = ({event["commit"]: event["digest"] for event in node.all("digest")} for node in nodes)
+    shared = first.keys() & second.keys()
+    assert len(shared) > 1
+    assert [commit for commit in shared if first[commit] != second[commit]] == []
+
+
+def test_a_released_node_and_a_current_node_pass_a_current_auditor_and_follow_a_change(tmp_path, sources):
+    with runs_in(tmp_path, sources) as runs:
+        nodes = runs.audited({"first": CURRENT, "0.9.0": "0.9.0"}, maker="0.9.0")
+    assert_are_audited_and_agree(nodes)
+    assert [contributors(node, phase=1) for node in nodes] == [{each.peer for each in nodes}] * 2
+    assert runs.outputs["verify"][0]["ok"]
+    assert lost_fields("audited", runs.outputs, "0.9.0") == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("server", [CURRENT, "0.9.0"])
+def test_a_released_node_and_a_current_node_train_on_when_an_auditor_removes_a_third(tmp_path, sources, server):
+    with runs_in(tmp_path, sources, server) as runs:
+        *nodes, noisy = runs.cheated({"first": CURRENT, "0.9.0": "0.9.0"}, maker="0.9.0")
+    assert_are_audited_and_agree(nodes)
+    assert noisy.last("audited")["removed"]
+    assert runs.outputs["verify"][0]["ok"]
+    assert lost_fields("cheated", runs.outputs, "0.9.0") == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("server", "stranger"), [(CURRENT, "0.9.0"), ("0.9.0", CURRENT)])
+def test_a_stranger_earns_its_seat_at_a_server_of_another_version(tmp_path, sources, server, stranger):
+    with runs_in(tmp_path, sources, server) as runs:
+        nodes = runs.earned({"first": server, "second": stranger}, maker="0.9.0")
+    assert_are_audited_and_agree(nodes)
+    assert runs.outputs["verify"][0]["ok"]
+    assert lost_fields("earned", runs.outputs, "0.9.0") == []
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("version", "protocol", "codec"),
     [
-        pytest.param("0.3.0", 4, None, marks=pytest.mark.long),
-        pytest.param("0.4.0", 5, None, marks=pytest.mark.long),
-        pytest.param("0.5.0", 6, None, marks=pytest.mark.long),
-        pytest.param("0.6.0", 7, None, marks=pytest.mark.long),
-        pytest.param("0.7.0", 8, None, marks=pytest.mark.long),
+        ("0.3.0", 4, None),
+        ("0.4.0", 5, None),
+        ("0.5.0", 6, None),
+        ("0.6.0", 7, None),
+        ("0.7.0", 8, None),
         ("0.8.0", 9, "int2"),
+        ("0.9.0", 10, None),
     ],
 )
 def test_a_released_node_and_a_current_node_follow_a_change_of_a_run_that_the_release_has_planned(

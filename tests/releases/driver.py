@@ -149,10 +149,10 @@ class Driver:
         self.outputs[label].append(until(f"a measurement by {label}", measured, START))
         return self.outputs[label][-1]
 
-    def join(self, command, name, address, *options, version=None, data=("--data", "text.txt")):
+    def join(self, command, name, address, *options, version=None, data=("--data", "text.txt"), module="atoll"):
         common = ["--state", name, "--listen", LOOPBACK, "--device", "cpu", "--threads", 1, *data]
         common += ["--name", name, "--finish", "stay"] if command == "node" else []
-        return self.start(name, command, address, *common, "--log", "quiet", *options, version=version)
+        return self.start(name, command, address, *common, "--log", "quiet", *options, version=version, module=module)
 
     def browse(self, peer, is_ready):
         """Keep the answers of a peer's web API, once ``is_ready`` holds for ``/api/run``."""

@@ -133,9 +133,27 @@ PRETRAINED_9 = [
     f"{TUNING} --protocol 9 --lora 4 --rehearse 0",
     f"{TUNING} --protocol 9 --lora 4 --rehearse 40% --nodes 8 --codec int2",
 ]
+AUDITOR = "12D3KooWBbcrwergUnD5S4dHob85XvcHLU9MQGCNyf73puYVEHHx"
+BUILT_IN_10 = [
+    f"{TEXT} --protocol 10",
+    f"{TEXT} --protocol 10 --tokens 20M --nodes 8 --set audit.auditor={AUDITOR}",
+    f"{TEXT} --protocol 10 --tokens 20M --nodes 8 --admit earned --set audit.auditor={AUDITOR}",
+    f"{TEXT} --protocol 10 --tokens 20M --nodes 8 --admit ticket --codec int2",
+    f"{TEXT} --protocol 10 --tokens 20M --codec lowrank",
+    f"{TEXT} --protocol 10 --tokens 20M --stages 2",
+    f"{TEXT} --protocol 10 --set access.steerable=false",
+    "manifest new --protocol 10 --data parts:0.7 --data text:0.3 --tokens 20M --nodes 4",
+    "manifest new --protocol 10 --data chats",
+    f"{PLAN} --preset 10m --nodes 8 --tokens 200M --set protocol=10",
+]
+PRETRAINED_10 = [
+    f"{TUNING} --protocol 10 --lora 4",
+    "manifest new --protocol 10 --tokenizer base --data text --tokens 5M",
+]
 CASES = {
     "0.7.0": {"built-in": BUILT_IN, "pretrained": PRETRAINED, "own module": list(map(json.dumps, OWN_MODULE))},
     "0.8.0": {"built-in": BUILT_IN_9, "pretrained": PRETRAINED_9},
+    "0.9.0": {"built-in": BUILT_IN_10, "pretrained": PRETRAINED_10},
 }
 """The groups of cases that each release has recorded."""
 

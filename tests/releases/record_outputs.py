@@ -24,6 +24,7 @@ BY_CHANCE = (
     "event link of an observer",
     "event verdict ",
     "event verifying ",
+    "event queued ",
 )
 """The beginnings of the labels of events that depend on the machine's speed, so that a later run need not have them."""
 

@@ -16,6 +16,7 @@ COMMITS = {
     "0.6.0": "ed6e9ebb",
     "0.7.0": "5814e47a",
     "0.8.0": "439b902f",
+    "0.9.0": "d1278250",
 }
 FIXTURES = {
     "0.1.0": TREE / "tests/fixtures/v1",
@@ -26,8 +27,19 @@ FIXTURES = {
     "0.6.0": TREE / "tests/fixtures/v7",
     "0.7.0": TREE / "tests/fixtures/v8",
     "0.8.0": TREE / "tests/fixtures/v9",
+    "0.9.0": TREE / "tests/fixtures/v10",
 }
-PROTOCOLS = {"0.1.0": 1, "0.2.0": 3, "0.3.0": 4, "0.4.0": 5, "0.5.0": 6, "0.6.0": 7, "0.7.0": 8, "0.8.0": 9}
+PROTOCOLS = {
+    "0.1.0": 1,
+    "0.2.0": 3,
+    "0.3.0": 4,
+    "0.4.0": 5,
+    "0.5.0": 6,
+    "0.6.0": 7,
+    "0.7.0": 8,
+    "0.8.0": 9,
+    "0.9.0": 10,
+}
 """The newest protocol version that each release speaks."""
 
 

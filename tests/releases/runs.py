@@ -38,6 +38,9 @@ RUNS = {
     "attended": "0.7.0",
     "converted": "0.8.0",
     "rehearsed": "0.8.0",
+    "audited": "0.9.0",
+    "cheated": "0.9.0",
+    "earned": "0.9.0",
 }
 """The first release that can perform each run."""
 STAGES = 'robust = true\n[stages]\ncount = 2\n[access]\nadmit = "ticket"\n'
@@ -51,6 +54,12 @@ PLAIN_TEMPLATE = (
     "{% if add_generation_prompt %}a:{% endif %}"
 )
 """The own chat template of the base model of the run ``rehearsed``."""
+SYSTEM_PROMPT = "the reef"
+"""What every conversation of the runs ``audited`` and ``cheated`` begins with."""
+AUDITED = ("--audit", "--device", "cpu", "--every", 0, "--codec", "int2", "--overlap", 0, "--set=round.quorum=2")
+"""The options of a run whose server's observer audits it."""
+SLOW_LINK = ("--max-upload", "128kbit")
+"""Limits the rounds that pass while an auditor starts its trainer, and so the number of stored commits."""
 COUNTED_ROUNDS = 24
 """The budget of the run ``counted``, in planned rounds."""
 SHORT_DAY = 192
@@ -463,6 +472,84 @@ class Runs(Driver):
         self.stop("a host", host)
         self.json("verify", "verify", "host")
         self.json("data show", "data", "show", "documents")
+        return nodes
+
+    def audited(self, versions, maker=None):
+        """Train a padded preset on conversations until each node has passed an audit, and change the run.
+
+        Returns the nodes.
+        """
+        host, address = self._host_chats(maker)
+        nodes = self._pass_audits(address, versions)
+        self.steer("set", address, "inner.lr=0.001")
+        commit = nodes[0].wait_for("commit", phase=1, averaged=True)
+        reach([host, *nodes], commit["outer_step"], phase=1)
+        self.json("run audit without options", "run", "audit", address)
+        self.json("status ADDRESS", "status", address)
+        self.browse(host, lambda run: run["train_loss"] and run["audits"])
+        self.stop("a node", *nodes)
+        self.stop("a host", host)
+        self.json("verify", "verify", "host")
+        return nodes
+
+    def cheated(self, versions, maker=None):
+        """Train the run of :meth:`audited` until a third node is removed for sending noise. Return all three."""
+        shutil.copy(TREE / "tests/support/noisy_node.py", "noisy_node.py")
+        host, address = self._host_chats(maker)
+        noisy = self.join("node", "third", address, *SLOW_LINK, data=(), module="noisy_node")
+        nodes = self._pass_audits(address, versions)
+        assert noisy.ended(2 * START) == 3, noisy.story()
+        host.wait_for("named")
+        for node in nodes:
+            node.next("commit", averaged=True)
+        self.json("run bans", "run", "bans", address)
+        self.steer("unban", address, noisy.peer, "--dry-run")
+        self.steer("audit", address, "--off", "--dry-run")
+        self.browse(host, lambda run: run["train_loss"] and run["suspects"])
+        self.stop("a node", *nodes)
+        self.stop("a host", host)
+        self.json("verify", "verify", "host")
+        self.json("export", "export", "host", "-o", f"{HERE}/export")
+        return [*nodes, noisy]
+
+    def _host_chats(self, maker):
+        """Host an audited preset with a tokenizer of 290 tokens, on conversations that share a system prompt."""
+        Path("tokenizer").mkdir()
+        for file in (TREE / "tests/fixtures/v2/export/base").glob("tokenizer*"):
+            shutil.copy(file, "tokenizer")
+        Path("tokenizer/chat_template.jinja").write_text(PLAIN_TEMPLATE)
+        turns = ((("system", SYSTEM_PROMPT), ("user", str(n)), ("assistant", f"tide {n % 7}")) for n in range(400))
+        write_rows("chats.jsonl", ({"messages": [{"role": role, "content": text} for role, text in t]} for t in turns))
+        plan = ("--data", f"{HERE}/chats.jsonl", "--tokenizer", f"{HERE}/tokenizer", *AUDITED)
+        return self.host(maker=maker, rounds=2000, plan=plan)
+
+    def _pass_audits(self, address, versions):
+        """Start a node of each version, and return them once each has learned that it has passed an audit."""
+        nodes = [self.join("node", name, address, *SLOW_LINK, version=of, data=()) for name, of in versions.items()]
+        for node in nodes:
+            node.wait_for("audited", 2 * START)
+        return nodes
+
+    def earned(self, versions, maker=None):
+        """Train a run with earned seats until a stranger has passed an audit, and return the nodes.
+
+        The first node is invited, and the second is the stranger.
+        """
+        plan = ("--data", f"{HERE}/sums.jsonl", "--admit", "earned", *AUDITED)
+        host, address = self.host(maker=maker, rounds=2000, plan=plan)
+        owner = (address, "--key", "host/owner.key")
+        invitation = self.json("ticket issue", "ticket", "issue", *owner, "--label", "invited")["invitation"]
+        nodes = [
+            self.join("node", name, way_in, *SLOW_LINK, version=version, data=())
+            for way_in, (name, version) in zip((invitation, page_of(host)), versions.items(), strict=True)
+        ]
+        host.wait_for("seat", held=True)
+        nodes[1].wait_for("audited", 2 * START)
+        self.json("ticket list", "ticket", "list", *owner)
+        self.browse(host, lambda run: run["train_loss"] and run["audits"]["seats"])
+        self.stop("a node", *nodes)
+        self.stop("a host", host)
+        self.json("verify", "verify", "host")
         return nodes
 
     def tools(self, versions=None):

@@ -36,6 +36,7 @@ RELEASED = {
     },
     6: {"budget.by": "tokens"},
     9: {"codec.name": "int2"},
+    10: {"access.admit": "earned"},
 }
 """The choices that the releases know, by protocol version. Only a release adds to this table."""
 KNOWN = {
@@ -91,11 +92,12 @@ def test_an_omitted_default_needs_no_version():
 
 
 def test_the_same_choices_are_checked_as_by_released_nodes():
-    checked = {str(feature) for feature in FEATURES if feature.value and feature.version <= 9}
+    checked = {str(feature) for feature in FEATURES if feature.value and feature.version <= NEWEST_RELEASED}
     assert checked == {
         'access.admit = "ticket"',
         'inner.decay = "wsd"',
         'round.pace = "majority"',
         'budget.by = "tokens"',
         'codec.name = "int2"',
+        'access.admit = "earned"',
     }
