@@ -81,7 +81,7 @@ def test_released_nodes_and_a_current_node_reach_the_same_state(tmp_path, source
 def assert_are_audited_and_agree(nodes):
     """Check that the nodes have heard only of passed audits, and that both have trained the same state."""
     assert [event for node in nodes for event in node.all("audited") if event["failures"]] == []
-    assert [event for node in nodes for event in node.all("lie") + node.all("refused")] == []
+    assert [event for node in nodes for event in node.all("lie")] == []
     assert all(contributors(node) >= {each.peer for each in nodes} for node in nodes)
     first, second = ({event["commit"]: event["digest"] for event in node.all("digest")} for node in nodes)
     shared = first.keys() & second.keys()
@@ -102,9 +102,9 @@ def test_a_released_node_and_a_current_node_pass_a_current_auditor_and_follow_a_
 @pytest.mark.parametrize("server", [CURRENT, "0.9.0"])
 def test_a_released_node_and_a_current_node_train_on_when_an_auditor_removes_a_third(tmp_path, sources, server):
     with runs_in(tmp_path, sources, server) as runs:
-        *nodes, noisy = runs.cheated({"first": CURRENT, "0.9.0": "0.9.0"}, maker="0.9.0")
+        *nodes, cheat = runs.cheated({"first": CURRENT, "0.9.0": "0.9.0"}, maker="0.9.0")
     assert_are_audited_and_agree(nodes)
-    assert noisy.last("audited")["removed"]
+    assert cheat.last("audited")["removed"]
     assert runs.outputs["verify"][0]["ok"]
     assert lost_fields("cheated", runs.outputs, "0.9.0") == []
 

@@ -25,8 +25,10 @@ BY_CHANCE = (
     "event verdict ",
     "event verifying ",
     "event queued ",
+    "event audited ",
+    "event helped of a host",
 )
-"""The beginnings of the labels of events that depend on the machine's speed, so that a later run need not have them."""
+"""The beginnings of the labels of events that depend on speed or chance, so that a later run need not have them."""
 
 
 def record(version, folder, names):

@@ -16,6 +16,8 @@ from unittest import mock
 
 import numpy as np
 
+from atoll.protocol.audit.book import AuditBook
+
 from ..real.harness import LOOPBACK, START, place, until
 from ..support.mock_hub_uploads import TOKEN, UploadHub
 from ..support.receiver import receiver
@@ -97,6 +99,16 @@ def write_bases():
     for base in range(2, 22):
         rows = ({"text": f"{number} is {np.base_repr(number, base)} in base {base}."} for number in range(100, 160))
         write_rows(f"bases/{base:02}.jsonl", rows)
+
+
+def audited_peers(folder):
+    """Return the peers about which a state folder holds an auditor's record."""
+    return {signed.subject for signed in AuditBook.read(folder).all()}
+
+
+def has_pace(run):
+    """Return whether a page has seen enough rounds of the present phase for all its figures."""
+    return all(run[field] for field in ("train_loss", "tokens_per_second", "eta_seconds", "compute"))
 
 
 def short_days(here):
@@ -475,44 +487,45 @@ class Runs(Driver):
         return nodes
 
     def audited(self, versions, maker=None):
-        """Train a padded preset on conversations until each node has passed an audit, and change the run.
+        """Train a padded preset on conversations until a node has passed an audit, and change the run.
 
         Returns the nodes.
         """
         host, address = self._host_chats(maker)
-        nodes = self._pass_audits(address, versions)
+        nodes = self._pass_audit(address, versions)
         self.steer("set", address, "inner.lr=0.001")
         commit = nodes[0].wait_for("commit", phase=1, averaged=True)
         reach([host, *nodes], commit["outer_step"], phase=1)
         self.json("run audit without options", "run", "audit", address)
         self.json("status ADDRESS", "status", address)
-        self.browse(host, lambda run: run["train_loss"] and run["audits"])
+        self.browse(host, lambda run: has_pace(run) and run["audits"])
         self.stop("a node", *nodes)
         self.stop("a host", host)
         self.json("verify", "verify", "host")
         return nodes
 
     def cheated(self, versions, maker=None):
-        """Train the run of :meth:`audited` until a third node is removed for sending noise. Return all three."""
-        shutil.copy(TREE / "tests/support/noisy_node.py", "noisy_node.py")
-        host, address = self._host_chats(maker)
-        noisy = self.join("node", "third", address, *SLOW_LINK, data=(), module="noisy_node")
-        nodes = self._pass_audits(address, versions)
-        assert noisy.ended(2 * START) == 3, noisy.story()
+        """Train the run of :meth:`audited` until a third node is removed for false claims. Return all three."""
+        shutil.copy(Path(__file__).with_name("boasting.py"), "boasting.py")
+        host, address = self._host_chats(maker, "--set=state.checkpoint_every=20")
+        cheat = self.join("node", "third", address, *SLOW_LINK, data=(), module="boasting")
+        nodes = self._pass_audit(address, versions)
+        assert cheat.ended(2 * START) == 3, cheat.story()
         host.wait_for("named")
         for node in nodes:
+            node.wait("the record of the cheat", lambda node=node: cheat.peer in audited_peers(node.state))
             node.next("commit", averaged=True)
         self.json("run bans", "run", "bans", address)
-        self.steer("unban", address, noisy.peer, "--dry-run")
+        self.steer("unban", address, cheat.peer, "--dry-run")
         self.steer("audit", address, "--off", "--dry-run")
-        self.browse(host, lambda run: run["train_loss"] and run["suspects"])
+        self.browse(host, lambda run: has_pace(run) and run["suspects"])
         self.stop("a node", *nodes)
         self.stop("a host", host)
         self.json("verify", "verify", "host")
         self.json("export", "export", "host", "-o", f"{HERE}/export")
-        return [*nodes, noisy]
+        return [*nodes, cheat]
 
-    def _host_chats(self, maker):
+    def _host_chats(self, maker, *options):
         """Host an audited preset with a tokenizer of 290 tokens, on conversations that share a system prompt."""
         Path("tokenizer").mkdir()
         for file in (TREE / "tests/fixtures/v2/export/base").glob("tokenizer*"):
@@ -521,13 +534,15 @@ class Runs(Driver):
         turns = ((("system", SYSTEM_PROMPT), ("user", str(n)), ("assistant", f"tide {n % 7}")) for n in range(400))
         write_rows("chats.jsonl", ({"messages": [{"role": role, "content": text} for role, text in t]} for t in turns))
         plan = ("--data", f"{HERE}/chats.jsonl", "--tokenizer", f"{HERE}/tokenizer", *AUDITED)
-        return self.host(maker=maker, rounds=2000, plan=plan)
+        return self.host(maker=maker, rounds=2000, plan=(*plan, *options))
 
-    def _pass_audits(self, address, versions):
-        """Start a node of each version, and return them once each has learned that it has passed an audit."""
+    def _pass_audit(self, address, versions):
+        """Start a node of each version, and return them once one has passed an audit and all have stored that."""
         nodes = [self.join("node", name, address, *SLOW_LINK, version=of, data=()) for name, of in versions.items()]
+        passed = nodes[0].wait("a pass", lambda: [node for node in nodes if node.all("audited")], 2 * START)[0]
         for node in nodes:
-            node.wait_for("audited", 2 * START)
+            node.wait("the record of that pass", lambda node=node: passed.peer in audited_peers(node.state))
+            node.wait_for("checkpoint")
         return nodes
 
     def earned(self, versions, maker=None):
@@ -535,7 +550,7 @@ class Runs(Driver):
 
         The first node is invited, and the second is the stranger.
         """
-        plan = ("--data", f"{HERE}/sums.jsonl", "--admit", "earned", *AUDITED)
+        plan = ("--data", f"{HERE}/sums.jsonl", "--admit", "earned", *AUDITED, "--set=state.checkpoint_every=100")
         host, address = self.host(maker=maker, rounds=2000, plan=plan)
         owner = (address, "--key", "host/owner.key")
         invitation = self.json("ticket issue", "ticket", "issue", *owner, "--label", "invited")["invitation"]
@@ -546,7 +561,7 @@ class Runs(Driver):
         host.wait_for("seat", held=True)
         nodes[1].wait_for("audited", 2 * START)
         self.json("ticket list", "ticket", "list", *owner)
-        self.browse(host, lambda run: run["train_loss"] and run["audits"]["seats"])
+        self.browse(host, lambda run: has_pace(run) and run["audits"]["seats"])
         self.stop("a node", *nodes)
         self.stop("a host", host)
         self.json("verify", "verify", "host")
