@@ -129,7 +129,7 @@ def test_an_audited_run_replays_to_the_same_state_credits_and_findings(atoll, fo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("folder", ["host", "node"])
+@pytest.mark.parametrize("folder", ["host", pytest.param("node", marks=pytest.mark.long)])
 def test_a_padded_model_is_exported_with_the_same_weights_and_its_system_prompt(atoll, folder):
     assert run(["manifest", "check", "host/run.toml"]) == 0  # This puts the tokenizer into the cache, as a node does.
     exported = atoll("export", folder, "-o", "model") | {"tensors": hash_tensors("model/model.safetensors")}
