@@ -27,8 +27,9 @@ BY_CHANCE = (
     "event queued ",
     "event audited ",
     "event helped of a host",
+    "metric atoll_tuning_gain_ratio",
 )
-"""The beginnings of the labels of events that depend on speed or chance, so that a later run need not have them."""
+"""The beginnings of the labels of outputs that depend on speed or chance, so that a later run need not have them."""
 
 
 def record(version, folder, names):
