@@ -24,8 +24,12 @@ BY_CHANCE = (
     "event link of an observer",
     "event verdict ",
     "event verifying ",
+    "event queued ",
+    "event audited ",
+    "event helped of a host",
+    "metric atoll_tuning_gain_ratio",
 )
-"""The beginnings of the labels of events that depend on the machine's speed, so that a later run need not have them."""
+"""The beginnings of the labels of outputs that depend on speed or chance, so that a later run need not have them."""
 
 
 def record(version, folder, names):
