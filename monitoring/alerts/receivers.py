@@ -20,6 +20,7 @@ from urllib.parse import parse_qs, urlsplit
 
 from atoll.protocol.base.errors import NetworkError, UsageError, why_unreadable
 
+from .login_limit import limited_logins
 from .messages import Message
 
 if TYPE_CHECKING:
@@ -103,9 +104,14 @@ class Receiver:
 
     def send(self, message: Message) -> None:
         """Send a message now. Raises :class:`NetworkError` if it was not accepted."""
-        result = self._apprise.notify(message.body, message.title, message.tone, body_format="text", timeout=TIMEOUT)
+        with limited_logins() as refusals:
+            result = self._apprise.notify(
+                message.body, message.title, message.tone, body_format="text", timeout=TIMEOUT
+            )
         if result:
             return
+        if refusals:
+            raise NetworkError(f"{self.name} of --notify cannot be reached: {refusals[0]}")
         # Apprise's own messages can quote parts of the URL.
         status = re.search(r"error=(\d{3})\b", " ".join(entry.message for entry in result.logs()))
         cause = f"answered HTTP {status[1]}" if status else "cannot be reached, or has refused the message"

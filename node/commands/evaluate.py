@@ -96,9 +96,11 @@ def _results(folder: Path, record: dict[str, Any], tasks: list[Any], limit: int 
     from lm_eval.tasks import TaskManager
     from transformers import AutoTokenizer
 
+    from atoll.node.hub.session import adapt_session
     from atoll.node.organiser.exports.model_card import loader_of
     from atoll.node.training.device import choose_device
 
+    adapt_session()
     _, class_name = loader_of({"multimodal": False} | record)
     loader = getattr(importlib.import_module(record["format"]), class_name)
     model = loader.from_pretrained(folder, trust_remote_code=False, use_safetensors=True)

@@ -21,12 +21,13 @@ from typing import Any, NamedTuple, TypeVar
 from atoll.installation import hf
 from atoll.protocol.base.errors import AtollError, DiskFull, ModelUnavailable, NetworkError, ResourceError
 from atoll.protocol.base.printable import printable
+from atoll.protocol.base.proxy_login import LoginRefused
 from atoll.protocol.base.state_folder import state_home
 from atoll.protocol.sync.file_list import hash_range
 
 from .certificates import stale_variable, trust_advice
 from .login import login_advice
-from .proxy import accept_socks, proxies, proxy_error
+from .proxy import proxies, proxy_error
 
 REPOSITORY = r"^[A-Za-z0-9][\w.-]{0,95}(/[A-Za-z0-9][\w.-]{0,95})?$"
 """The form of a repository name."""
@@ -91,15 +92,13 @@ def hub_errors(
         unknown: The error to raise for a repository that is missing or gated.
         verb: What is being done, for the message: "download" or "upload".
     """
-    from huggingface_hub import constants, errors, get_session
+    from huggingface_hub import constants, errors
 
-    from .racing import race_addresses
+    from .session import adapt_session
 
     login = login_advice()
     endpoint = re.sub(r"//[^/]*@", "//", constants.ENDPOINT)  # A mirror's URL may hold a password.
-    accept_socks()
-    with contextlib.suppress(Exception):  # A wrong variable is reported below, if a request needs the client.
-        race_addresses(get_session())
+    adapt_session()
     try:
         yield
     except errors.GatedRepoError:
@@ -119,6 +118,8 @@ def hub_errors(
         if explanation:
             answer += f" ({explanation})"
         raise NetworkError(f"{answer}; {_remedy(error.response, verb, login)}") from None
+    except LoginRefused as error:
+        raise NetworkError(f"cannot {verb} the {kind} {name}: {error}") from None
     except AtollError:
         raise
     except Exception as error:

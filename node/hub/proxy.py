@@ -6,16 +6,12 @@ import os
 
 from atoll.installation import pip_install
 from atoll.protocol.base.errors import NetworkError
+from atoll.protocol.base.proxy_login import VARIABLES as VARIABLES
+from atoll.protocol.base.proxy_login import proxies as proxies
 from atoll.protocol.libp2p.peers.http_proxy import is_well_formed, malformed_url
 
-VARIABLES = ("http_proxy", "https_proxy", "all_proxy")
 SCHEMES = ("http", "https", "socks5", "socks5h")
 """The kinds of proxy that the HTTP client of ``huggingface_hub`` supports."""
-
-
-def proxies() -> dict[str, str]:
-    """Return the proxy variables that are set, in upper or lower case."""
-    return {name: value for name, value in os.environ.items() if name.lower() in VARIABLES and value}
 
 
 def accept_socks() -> None:

@@ -13,10 +13,12 @@ from concurrent.futures import Future
 import httpx2
 
 from atoll.node.hub.certificates import stale_variable, trust_advice
+from atoll.node.hub.login_limit import limit_logins
 from atoll.node.hub.proxy import accept_socks, proxies, proxy_error
 from atoll.node.hub.racing import race_addresses
 from atoll.protocol.base.errors import AddressError, NetworkError, PageDown
 from atoll.protocol.base.printable import printable
+from atoll.protocol.base.proxy_login import LoginRefused
 from atoll.protocol.libp2p.peers.http_proxy import ADVICE_ON_PORTS, HTTPS_PORT, is_local, refusal
 from atoll.protocol.wire.ticket import without_secrets
 
@@ -59,6 +61,8 @@ def download(page: str, route: str, deadline: float, connection: Connection) -> 
     threading.Thread(target=work, name="atoll-page", daemon=True).start()
     try:
         return result.result(deadline - time.monotonic())
+    except LoginRefused as error:
+        raise NetworkError(str(error)) from None
     except NetworkError:
         raise
     except Exception as error:  # The client passes on errors of the TLS, SOCKS and IDNA libraries.
@@ -93,6 +97,7 @@ def _client(url: httpx2.URL, deadline: float) -> httpx2.Client:
         trust_env=not is_local(url.host),  # A proxy would ask its own machine or network.
     )
     race_addresses(client)
+    limit_logins(client)
     return client
 
 

@@ -314,6 +314,11 @@ def describe_reachable(event: dict[str, Any]) -> str:
         return "this node is in the server's own network, so peers outside reach it through the run's relay"
     seen = " or ".join(event.get("seen") or ["its address"])
     through = "the run's relay" if event.get("relayed") else "reachable peers, which do its share of the averaging"
+    if event.get("proxied"):
+        return (
+            "peers cannot open connections to this node, because it is behind a proxy. It still takes part through "
+            f"{through}, and you need not do anything"
+        )
     return (
         f"peers cannot open connections to this node: {answers} tried and failed at {seen}, TCP port {ports}. It "
         f"still takes part through {through}. To make it reachable, "

@@ -86,7 +86,7 @@ unknown events and fields, because newer nodes may write more.
                 announces), partners (peer ids).
 ``reachable``   Logged when first known and on a change: reachable (whether others can connect), answers (the number of
                 peers that tried), seen (the IP addresses that they tried), ports (TCP), relayed (whether a
-                relay passes connections on to it).
+                relay passes connections on to it), proxied (whether it reaches the server through an HTTP proxy).
 ``unreachable`` A node that this one needs for a round cannot be reached: from, name, addresses (each with address,
                 cause, detail and remedy).
 ``diverged``    Training has diverged: kind (loss or not_finite), outer_step, reason, remedy.

@@ -356,6 +356,7 @@ async def _watch_reachability(session: Session, peers: Sequence[Peer]) -> None:
         session.event(
             "reachable", reachable=finding.reachable, ports=list(finding.ports), seen=list(finding.seen),
             answers=finding.answers, relayed=has_relay(session.transport.addresses()),
+            proxied=session.transport.proxy is not None,
         )  # fmt: skip
         if session.transport.caps.is_helper and not finding.reachable:
             session.event("warning", message="this helper gets no work until peers can connect to its port")

@@ -122,7 +122,7 @@ def test_a_package_imports_no_library_for_another_job(package, libraries):
 MACHINE_ACCESS = {
     "time": (
         "libp2p/", "base/disk", "base/event_log", "wire/identity", "base/file_lock", "monitoring/board",
-        "monitoring/loggers", "monitoring/web", "monitoring/alerts/receivers",
+        "monitoring/loggers", "monitoring/web", "monitoring/alerts/receivers", "base/proxy_login",
     ),
     "datetime": (
         "base/validation_errors", "wire/ticket", "monitoring/attendance/hours", "monitoring/attendance/forecast",

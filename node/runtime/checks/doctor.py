@@ -484,6 +484,8 @@ async def _check_reachability(transport: HivemindTransport, options: NodeOptions
         return Finding("reachability", "skipped", why)
     if not transport.listening():
         return Finding("reachability", "skipped", "the node listens only on this machine")
+    if transport.proxy is not None:  # Peers would dial the proxy's address, where the user can open no port.
+        return Finding("reachability", "skipped", "behind a proxy, the node takes part without an open port")
 
     async def ignore(_: object) -> None:
         pass

@@ -17,6 +17,7 @@ from atoll.protocol.base.errors import (
     PeerUnreachable,
     TransportError,
 )
+from atoll.protocol.base.proxy_login import LoginRefused
 from atoll.protocol.libp2p.dht.node import HivemindDht
 from atoll.protocol.wire.address import Multiaddr
 from atoll.protocol.wire.transport import PeerId, Stream
@@ -28,7 +29,7 @@ from . import shortcuts
 from .address_book import Acquaintances
 from .diagnosis import AddressReport, Cause
 from .forwarder import Forwarder
-from .http_proxy import HttpProxy, LoginRefused, proxy_for
+from .http_proxy import HttpProxy, proxy_for
 from .run_handshake import NO_PART, NOT_SERVED, WHICH, ask_which
 from .tcp_probe import DIAL_TIMEOUT, can_be_tried, examine, try_ports
 
@@ -41,8 +42,6 @@ _SEED_RETRY = (0.5, 10.0)
 _BACKOFF_PATIENCE = 12.0
 """Seconds for which libp2p may skip a bootstrap peer whose port is open, before the forwarder dials it instead. A
 forwarded connection costs CPU time and permits no hole punching, so the first backoffs of 5 to 9 s are waited out."""
-_LOGIN_RETRY = 1800.0
-"""Seconds before a proxy is asked again after it has refused the login."""
 _EXPLORE_AT = (1.0, 5.0, 15.0)
 _EXPLORE_EVERY = 60.0
 _MISSED_EVERY = 30.0
@@ -103,10 +102,7 @@ class Discovery:
     make_stream: Callable[[Pipe, PeerId], Stream]
     forwarder: Forwarder = field(default_factory=Forwarder)
     _jitter: random.Random = field(default_factory=random.Random, init=False)
-    _proxy_turn: asyncio.Lock = field(default_factory=asyncio.Lock, init=False)
-    """Held during a dial through the proxy, so that several bootstrap peers do not each send a wrong password."""
-    _login_refusal: str = field(default="", init=False)
-    _next_login: float = field(default=0.0, init=False)
+    _has_warned_of_login: bool = field(default=False, init=False)
 
     def wake(self) -> None:
         """Ping every bootstrap peer now instead of at its next scheduled time."""
@@ -225,20 +221,15 @@ class Discovery:
         return ". ".join(dict.fromkeys(problems))
 
     async def _forward_through(self, proxy: HttpProxy, peer: PeerId, server: Multiaddr) -> None:
-        """Dial through a proxy, unless that has recently refused the login. Raises :class:`PeerUnreachable`."""
-        async with self._proxy_turn:
-            if self._login_refusal and self.clock() < self._next_login:
-                raise LoginRefused(self._login_refusal)
-            try:
-                await self.forwarder.dial(self.supervisor.current(), peer, server, proxy, DIAL_TIMEOUT)
-            except LoginRefused as error:
-                if not self._login_refusal:
-                    log.warning(
-                        "%s. To avoid locking the account, the next try is in %g minutes", error, _LOGIN_RETRY / 60
-                    )
-                self._login_refusal, self._next_login = str(error), self.clock() + _LOGIN_RETRY
-                raise
-            self._login_refusal = ""
+        """Dial through a proxy, and warn once if it refuses the login. Raises :class:`PeerUnreachable`."""
+        try:
+            await self.forwarder.dial(self.supervisor.current(), peer, server, proxy, DIAL_TIMEOUT)
+        except LoginRefused as error:
+            if not self._has_warned_of_login:
+                log.warning("%s", error)
+            self._has_warned_of_login = True
+            raise
+        self._has_warned_of_login = False
 
     async def _ask_first(self, peer: PeerId) -> str | None:
         """Check the run and version of a newly dialled peer, then call :meth:`_ask_dht`.

@@ -13,9 +13,10 @@ import os
 import re
 import ssl
 from dataclasses import dataclass, field
-from urllib.parse import unquote_to_bytes, urlsplit
+from urllib.parse import urlsplit
 
 from atoll.protocol.base.errors import PeerUnreachable
+from atoll.protocol.base.proxy_login import LOGIN_STATUSES, LoginRefused, ProxyLogin, with_scheme
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.wire.address import Multiaddr
 
@@ -26,11 +27,6 @@ Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 HTTPS_PORT = 443
 _VARIABLES = ("https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY")
 _LOOK_UP_WITHIN = 2.0
-_LOGIN_STATUSES = (401, 407)  # tinyproxy answers a wrong password with 401.
-
-
-class LoginRefused(PeerUnreachable):
-    """The proxy does not accept the user name and password. Repeating them can lock the account."""
 
 
 @dataclass(frozen=True)
@@ -45,17 +41,19 @@ class HttpProxy:
         """Return a TCP connection to ``server``, whose name the proxy looks up. Raises :class:`PeerUnreachable`."""
         if not is_well_formed(self.url):
             raise PeerUnreachable(malformed_url(self.variable))
-        url = urlsplit(_with_scheme(self.url))
+        url = urlsplit(with_scheme(self.url))
         if url.scheme not in ("http", "https"):
             raise PeerUnreachable(f"{self} is of no use, because only an http:// or https:// proxy can carry a node")
         context = await trusted_authorities() if url.scheme == "https" else None
         port = url.port or (80 if context is None else HTTPS_PORT)
         lines = [f"CONNECT {authority(server)} HTTP/1.1", f"Host: {authority(server)}"]
-        if url.username is not None:
-            login = unquote_to_bytes(f"{url.username}:{url.password or ''}")
-            lines.append(f"Proxy-Authorization: Basic {base64.b64encode(login).decode()}")
+        login = ProxyLogin.of(self.url)
+        if login is not None:
+            lines.append(f"Proxy-Authorization: Basic {base64.b64encode(login.user + b':' + login.password).decode()}")
 
-        with contextlib.ExitStack() as on_failure:
+        async with contextlib.AsyncExitStack() as turn, contextlib.AsyncExitStack() as on_failure:
+            if login is not None:
+                await turn.enter_async_context(login.attempt_async())
             try:
                 reader, writer = await asyncio.open_connection(
                     url.hostname, port, ssl=context, happy_eyeballs_delay=NEXT_ADDRESS_AFTER
@@ -71,8 +69,10 @@ class HttpProxy:
             if found is None:
                 raise PeerUnreachable(f"{self} does not speak HTTP; check its port")
             status = int(found[1])
+            if login is not None and status in LOGIN_STATUSES:
+                raise login.refused(f"HTTP {status}")
             if not 200 <= status < 300:
-                kind = LoginRefused if status in _LOGIN_STATUSES else PeerUnreachable
+                kind = LoginRefused if status in LOGIN_STATUSES else PeerUnreachable
                 raise kind(f"{self} {refusal(status, server.name, server.port)}")
             on_failure.pop_all()
         return reader, writer
@@ -123,7 +123,7 @@ def _is_exempt(server: Multiaddr) -> bool:
 def is_well_formed(proxy_url: str) -> bool:
     """Return whether a proxy's URL can be read. With a bare ``/`` in its password, a part of that counts as a port."""
     try:
-        url = urlsplit(_with_scheme(proxy_url))
+        url = urlsplit(with_scheme(proxy_url))
         return bool(url.hostname) and url.port != 0 and "@" not in url.path + url.query + url.fragment
     except ValueError:
         return False
@@ -136,13 +136,9 @@ def malformed_url(variable: str) -> str:
     )
 
 
-def _with_scheme(proxy_url: str) -> str:
-    return proxy_url if "://" in proxy_url else f"http://{proxy_url}"
-
-
 def refusal(status: int, host: str, port: int) -> str:
     """Word a proxy's answer to ``CONNECT``, and its remedy. The subject of the sentence is the proxy."""
-    if status in _LOGIN_STATUSES:
+    if status in LOGIN_STATUSES:
         return (
             f"wants a valid user name and password (HTTP {status}); put them into its URL, as in "
             "http://USER:PASSWORD@HOST:PORT"

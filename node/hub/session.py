@@ -1,0 +1,43 @@
+"""Adapts the HTTP client that all calls of ``huggingface_hub`` share."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from atoll.protocol.base.proxy_login import ProxyLogin, proxies
+
+from .login_limit import limit_logins
+from .proxy import accept_socks
+from .racing import race_addresses
+
+
+def adapt_session() -> None:
+    """Make the library race a name's addresses, and keep the limit on failed logins at a proxy."""
+    from huggingface_hub import constants, get_session
+    from huggingface_hub.utils import _http
+
+    accept_socks()
+    if any(map(ProxyLogin.of, proxies().values())):
+        constants.HF_HUB_DISABLE_XET = True  # Xet has a client of its own, which knows no such limit.
+    # The library makes a new client after a failed connection. Its setter would close the one that is in use.
+    if not isinstance(_http._GLOBAL_CLIENT_FACTORY, _AdaptingFactory):
+        _http._GLOBAL_CLIENT_FACTORY = _AdaptingFactory(_http._GLOBAL_CLIENT_FACTORY)
+    with contextlib.suppress(Exception):  # A wrong variable is reported when a request needs the client.
+        _adapted(get_session())
+
+
+@dataclass(frozen=True)
+class _AdaptingFactory:
+    factory: Callable[[], Any]
+
+    def __call__(self) -> Any:
+        return _adapted(self.factory())
+
+
+def _adapted(client: Any) -> Any:
+    race_addresses(client)
+    limit_logins(client)
+    return client
