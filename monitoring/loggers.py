@@ -12,6 +12,7 @@ from queue import Full, Queue
 import msgspec
 
 from .board import Scalars
+from .proxy_gate import changed_variables, gated_proxies
 from .updates import Notice, Settings
 
 BACKLOG = 100_000
@@ -96,6 +97,21 @@ def _tensorboard(folder: str) -> Iterator[Scalars]:
 def _wandb(settings: Settings, notify: Notify) -> Iterator[Scalars]:
     os.environ.setdefault("WANDB_ERROR_REPORTING", "false")
     os.environ.setdefault("WANDB_DIR", os.fsdecode(settings.folder))
+    import wandb
+
+    def warn(refusal: str) -> None:
+        notify(Notice("warning", {"message": f"Weights & Biases cannot be reached: {refusal}"}))
+
+    with gated_proxies(warn) as variables:
+        if variables:
+            with changed_variables(variables):
+                wandb.setup()  # This starts the program that uploads.
+        with _wandb_run(settings, notify) as write:
+            yield write
+
+
+@contextmanager
+def _wandb_run(settings: Settings, notify: Notify) -> Iterator[Scalars]:
     import wandb
 
     info = settings.run

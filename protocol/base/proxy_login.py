@@ -10,6 +10,7 @@ The file recognises a refused password by three bytes of a slow, salted hash. No
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
 import functools
 import hashlib
@@ -75,6 +76,11 @@ class ProxyLogin:
             return None
         user, password = (unquote_to_bytes(os.fsencode(part)) for part in (url.username, url.password or ""))
         return ProxyLogin(url.hostname, user, password)
+
+    @property
+    def basic(self) -> bytes:
+        """The login as HTTP's Basic authentication sends it."""
+        return base64.b64encode(self.user + b":" + self.password)
 
     @contextlib.contextmanager
     def attempt(self) -> Iterator[None]:

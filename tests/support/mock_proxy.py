@@ -4,6 +4,18 @@ import asyncio
 import contextlib
 import os
 
+import pytest
+
+from atoll.protocol.base import proxy_login
+
+
+@pytest.fixture(autouse=True)
+def no_refusals(monkeypatch, tmp_path):
+    """Keep the refused passwords of one test from the next. Import this into a module that has some refused."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
+    monkeypatch.setattr(proxy_login, "_unsaved", {})
+    monkeypatch.setattr(proxy_login, "_HASH_ROUNDS", 1)
+
 
 def set_proxy(monkeypatch, url, variable="https_proxy"):
     """Replace the machine's own proxy variables."""

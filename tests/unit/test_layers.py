@@ -129,12 +129,13 @@ MACHINE_ACCESS = {
         "monitoring/compute/server_traffic",
     ),
     "random": ("libp2p/", "sim/", "wire/transport"),
-    "secrets": ("libp2p/", "base/file_lock", "wire/identity", "wire/ticket"),
+    "secrets": ("libp2p/", "base/file_lock", "wire/identity", "wire/ticket", "monitoring/proxy_gate"),
     "uuid": (),
     "threading": (
         "storage/checkpoints", "storage/commit_log", "storage/anchor_proofs", "base/disk", "base/event_log",
         "base/shutdown", "base/child_process", "codecs/kernels.py", "diloco/radial", "averaging/replica",
         "averaging/evidence", "libp2p/workers", "archive/ancestry", "monitoring/loggers", "monitoring/alerts/receivers",
+        "monitoring/proxy_gate",
     ),
     "concurrent": ("libp2p/", "diloco/global_state"),
 }  # fmt: skip

@@ -6,7 +6,6 @@ A message names a proxy only by its variable, because the URL may hold a passwor
 from __future__ import annotations
 
 import asyncio
-import base64
 import contextlib
 import ipaddress
 import os
@@ -49,7 +48,7 @@ class HttpProxy:
         lines = [f"CONNECT {authority(server)} HTTP/1.1", f"Host: {authority(server)}"]
         login = ProxyLogin.of(self.url)
         if login is not None:
-            lines.append(f"Proxy-Authorization: Basic {base64.b64encode(login.user + b':' + login.password).decode()}")
+            lines.append(f"Proxy-Authorization: Basic {login.basic.decode()}")
 
         async with contextlib.AsyncExitStack() as turn, contextlib.AsyncExitStack() as on_failure:
             if login is not None:

@@ -102,7 +102,9 @@ def test_a_node_behind_a_proxy_trains_with_one_whose_ipv6_is_dead(world, monkeyp
     commit_together([friend, other])
     assert not disagreements([friend, other])
     assert PASSWORD not in "".join(file.read_text() for file in (friend.out, friend.err, friend.state / "events.jsonl"))
-    assert "reached through the proxy in https_proxy" in world.output(0, "doctor", URL, "--device", "cpu")
+    findings = world.output(0, "doctor", URL, "--device", "cpu")
+    assert "reached through the proxy in https_proxy" in findings
+    assert "forward it" not in findings + friend.out.read_text() + friend.err.read_text()
 
 
 def test_a_proxys_refusals_are_explained(world, monkeypatch):
@@ -115,4 +117,5 @@ def test_a_proxys_refusals_are_explained(world, monkeypatch):
     assert f"the proxy in https_proxy refuses port 31337 of {NAME}" in refused
     assert "--public-name https://" in refused
     monkeypatch.setenv("https_proxy", PROXY.replace("ada", "bob"))
+    monkeypatch.setenv("XDG_STATE_HOME", str(world.here.folder / "home"))  # A refusal is remembered there.
     assert "user name and password" in world.output(4, "status", f"@{server.state}/address", "--timeout", "12")

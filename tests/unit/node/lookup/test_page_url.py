@@ -375,7 +375,7 @@ def test_the_hub_names_the_variable_that_cuts_it_off(page, monkeypatch):
         ("http", None, "does not answer"),
         ("https", None, "does not answer"),
         ("http", 503, "answers with HTTP 503"),
-        ("http", 407, "answers with HTTP 407.*password"),
+        ("http", 407, "has refused the user name and password .HTTP 407"),
         ("https", 501, "does not connect to.*501"),
     ],
 )

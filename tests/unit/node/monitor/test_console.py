@@ -106,6 +106,9 @@ def test_what_to_open_is_said_to_who_cannot_be_reached() -> None:
     assert "3 tried and failed at 203.0.113.7, TCP port 41733" in text
     assert "forward it in the router" in text
     assert "failed" not in str(describe(event | {"reachable": True}))
+    proxied = str(describe(event | {"proxied": True}))
+    assert "behind a proxy" in proxied
+    assert "port" not in proxied
 
 
 def test_the_drift_comes_with_its_scale() -> None:

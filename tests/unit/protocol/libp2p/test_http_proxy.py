@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import socket
+import time
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -12,7 +13,7 @@ from atoll.protocol.libp2p.peers.discovery import BootstrapPeer, Discovery
 from atoll.protocol.libp2p.peers.http_proxy import HttpProxy, proxy_for, unset_proxy_advice
 from atoll.protocol.libp2p.peers.names import resolved
 from atoll.protocol.wire.address import Multiaddr
-from tests.support.mock_proxy import MockProxy, set_proxy
+from tests.support.mock_proxy import MockProxy, no_refusals, set_proxy  # noqa: F401
 
 SERVER = "/dns/run.example.org/tcp/443/wss"
 
@@ -65,10 +66,11 @@ def test_local_and_exempt_servers_get_no_proxy(monkeypatch, address, hosts, no_p
         ("socks5://ada:ecret@HERE", None, "only an http:// or https:// proxy"),
     ],
 )
-def test_a_failure_names_the_variable_and_never_the_password(url, status, words):
+def test_a_failure_names_the_variable_and_never_the_password(monkeypatch, url, status, words):
     async def scenario():
         async with MockProxy(status=status) as mock:
             proxy = HttpProxy("https_proxy", url.replace("HERE", f"127.0.0.1:{mock.port}"))
+            set_proxy(monkeypatch, proxy.url)
             with pytest.raises(PeerUnreachable, match=f"https_proxy.*{words}") as raised:
                 await proxy.connect(Multiaddr.parse(SERVER))
             assert "ecret" not in str(raised.value)
@@ -102,14 +104,15 @@ def test_a_refused_password_is_not_sent_again_soon(monkeypatch, caplog, status):
     async def scenario():
         async with MockProxy(status=status) as mock:
             set_proxy(monkeypatch, f"http://ada:secret@127.0.0.1:{mock.port}")
-            clock = Mock()
             seeds = [BootstrapPeer(name, ["/ip4/11.0.0.1/tcp/443"]) for name in "ab"]
-            discovery = Discovery(Mock(), Mock(), Mock(), seeds, "", clock=clock, is_active=Mock(), make_stream=Mock())
-            for clock.return_value, sent in [(0, 1), (600, 1), (2000, 2)]:
+            discovery = Discovery(Mock(), Mock(), Mock(), seeds, "", clock=float, is_active=Mock(), make_stream=Mock())
+            for clock.return_value, sent in [(0, 1), (1700, 1), (1900, 2)]:
                 reasons = await asyncio.gather(*(discovery._dial_through_proxy(seed, "down") for seed in seeds))
                 assert all("If this machine needs the proxy" in reason and "password" in reason for reason in reasons)
                 assert len(mock.requests) == sent
 
+    clock = Mock(return_value=0)
+    monkeypatch.setattr(time, "time", clock)
     asyncio.run(scenario())
     assert caplog.text.count("locking the account") == 1
 
