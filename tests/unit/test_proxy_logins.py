@@ -7,6 +7,7 @@ import gc
 import os
 import socket
 import socketserver
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -21,6 +22,7 @@ import huggingface_hub
 import pytest
 from huggingface_hub import constants
 
+from atoll.monitoring import loggers
 from atoll.monitoring.alerts.receivers import Receiver
 from atoll.monitoring.proxy_gate import gated_proxies
 from atoll.node.hub.access import hub_errors
@@ -72,6 +74,7 @@ def proxy(monkeypatch):
         server.accepted, server.refused, server.delay, server.refusal, server.use = 0, 0, 0, b"407 No", use
         monkeypatch.setattr(constants, "HF_HUB_DISABLE_XET", False)
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+        monkeypatch.setattr(ssl.SSLContext, "load_verify_locations", Mock())  # It is slow, and no TLS begins here.
         use(EXPIRED)
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         yield server
@@ -207,6 +210,16 @@ def test_the_gate_serves_only_who_knows_its_secret(proxy):
             assert stranger.recv(1) == b""
         assert httpx2.get("http://run.invalid", proxy=gate.geturl()).text == "no"
     assert proxy.accepted == 1
+
+
+def test_the_uploader_of_wandb_is_started_behind_the_gate(proxy, monkeypatch):
+    given = []
+    monkeypatch.setitem(sys.modules, "wandb", Mock(setup=lambda: given.extend(proxy_login.proxies().values())))
+    monkeypatch.setattr(loggers, "_wandb_run", lambda *_: contextlib.nullcontext())
+    monkeypatch.setattr(os, "environ", dict(os.environ))
+    with loggers._wandb(Mock(folder=b"."), print):
+        assert EXPIRED in os.environ["https_proxy"]
+    assert [urlsplit(url).username for url in given] == ["atoll", "atoll"]
 
 
 def test_xet_is_not_given_the_password(proxy):
