@@ -122,19 +122,20 @@ def test_a_package_imports_no_library_for_another_job(package, libraries):
 MACHINE_ACCESS = {
     "time": (
         "libp2p/", "base/disk", "base/event_log", "wire/identity", "base/file_lock", "monitoring/board",
-        "monitoring/loggers", "monitoring/web", "monitoring/alerts/receivers",
+        "monitoring/loggers", "monitoring/web", "monitoring/alerts/receivers", "base/proxy_login",
     ),
     "datetime": (
         "base/validation_errors", "wire/ticket", "monitoring/attendance/hours", "monitoring/attendance/forecast",
         "monitoring/compute/server_traffic",
     ),
     "random": ("libp2p/", "sim/", "wire/transport"),
-    "secrets": ("libp2p/", "base/file_lock", "wire/identity", "wire/ticket"),
+    "secrets": ("libp2p/", "base/file_lock", "wire/identity", "wire/ticket", "monitoring/proxy_gate"),
     "uuid": (),
     "threading": (
         "storage/checkpoints", "storage/commit_log", "storage/anchor_proofs", "base/disk", "base/event_log",
         "base/shutdown", "base/child_process", "codecs/kernels.py", "diloco/radial", "averaging/replica",
         "averaging/evidence", "libp2p/workers", "archive/ancestry", "monitoring/loggers", "monitoring/alerts/receivers",
+        "monitoring/proxy_gate",
     ),
     "concurrent": ("libp2p/", "diloco/global_state"),
 }  # fmt: skip
