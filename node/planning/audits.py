@@ -180,7 +180,7 @@ def _needs_of_observer(found: Prediction, observer: Observer) -> Needs:
 def _cost(found: Prediction, needs: Needs, device: Gpu) -> AuditCost:
     job = found.job
     settings = found.settings
-    members = math.ceil(found.replicas / found.groups)
+    members = found.members
     seconds = REPLAYS * found.stretch * settings.inner_steps * needs.step_seconds
     every = max(REPLAYS / replays_per_round(found.replicas), seconds / found.cycle, 1.0)
 

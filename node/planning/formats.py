@@ -21,15 +21,26 @@ def dense_codecs(protocol: int) -> list[str]:
     return [name for name in (*FINE, COARSE) if get_codec(name).protocol <= protocol]
 
 
-def is_sparse_useful(density: int, members: int, protocol: int) -> bool:
-    """Return whether no dense codec beats ``sparse`` both in loss and in bytes.
+def bytes_both_ways(name: str, members: int) -> float:
+    """Return the bytes per parameter of a contribution and an average together, for a codec with its density.
 
-    A sparse average is the union of the contributions, so it grows with the members of a round.
+    A sparse average is the union of the contributions, so it grows with the members of a round. The sum says what a
+    codec costs in traffic, but not how fast it is: on a slow uplink, the contribution alone can set the pace.
     """
+    return math.fsum(bytes_per_parameter(name, members))
+
+
+def thriftier_than_sparse(density: int, members: int, protocol: int) -> list[str]:
+    """Return the dense codecs that beat ``sparse`` both in loss and in :func:`bytes_both_ways`."""
     sparse = with_density("sparse", density)
-    size = math.fsum(bytes_per_parameter(sparse, members))
-    return not any(
-        get_codec(name).loss_cost <= get_codec(sparse).loss_cost
-        and math.fsum(bytes_per_parameter(name, members)) <= size
+    return [
+        name
         for name in dense_codecs(protocol)
-    )
+        if get_codec(name).loss_cost <= get_codec(sparse).loss_cost
+        and bytes_both_ways(name, members) <= bytes_both_ways(sparse, members)
+    ]
+
+
+def is_sparse_useful(density: int, members: int, protocol: int) -> bool:
+    """Return whether ``sparse`` is a way to save traffic. It may be the fastest codec even where it is not."""
+    return not thriftier_than_sparse(density, members, protocol)

@@ -85,6 +85,11 @@ class Prediction:
         return 0.0 if self.is_behind(kind) else self.round.portions.get(kind, 1.0)
 
     @property
+    def members(self) -> int:
+        """The replicas in one group."""
+        return math.ceil(self.replicas / self.groups)
+
+    @property
     def trains_through(self) -> bool:
         """Whether the nodes train through rounds of any length."""
         return will_train_through(self.job, self.settings)

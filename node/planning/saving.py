@@ -17,7 +17,7 @@ from atoll.protocol.codecs import DENSITIES, get_codec
 from atoll.protocol.codecs.sparse import KEPT
 
 from .flaws import needed_rounds
-from .formats import Format, dense_codecs, is_sparse_useful
+from .formats import Format, dense_codecs, is_sparse_useful, thriftier_than_sparse
 from .learning import loss_cost, loss_exponent
 from .prediction import Prediction, Settings, predict
 from .search import MAX_INNER_STEPS, SPARSE_ROUNDS, TARGET
@@ -152,20 +152,22 @@ def _nearest(candidates: Sequence[_Candidate]) -> Prediction:
 
 
 def _dense_formats(plan: Prediction, fixed: Mapping[str, Any]) -> list[Format]:
-    """Return the plan's own codec and density, and the dense codecs that are coarser."""
+    """Return the plan's own codec and density, and the dense codecs that move fewer bytes."""
     own = plan.settings.codec, plan.settings.density
-    codecs = dense_codecs(plan.job.protocol)
-    if "codec" in fixed or plan.settings.codec not in codecs:
+    if "codec" in fixed:
         return [own]
+    codecs = dense_codecs(plan.job.protocol)
+    if plan.settings.codec not in codecs:
+        thriftier = thriftier_than_sparse(plan.settings.density, plan.members, plan.job.protocol)
+        return [own, *((codec, KEPT) for codec in thriftier)]
     return [(codec, KEPT) for codec in codecs[codecs.index(plan.settings.codec) :]]
 
 
 def _sparse_formats(plan: Prediction, fixed: Mapping[str, Any]) -> list[Format]:
     if "codec" in fixed and not get_codec(fixed["codec"]).is_sparse:
         return []
-    members = math.ceil(plan.replicas / plan.groups)
     densities = [fixed["density"]] if "density" in fixed else DENSITIES
-    return [("sparse", density) for density in densities if is_sparse_useful(density, members, plan.job.protocol)]
+    return [("sparse", density) for density in densities if is_sparse_useful(density, plan.members, plan.job.protocol)]
 
 
 def _variants(plan: Prediction, fixed: Mapping[str, Any], formats: Sequence[Format]) -> Iterator[Settings]:

@@ -19,7 +19,7 @@ from atoll.protocol.wire.messages import MAX_MEMBERS
 
 from . import relay_streams
 from .flaws import largest_step
-from .formats import FINE, Format, dense_codecs, is_sparse_useful
+from .formats import FINE, Format, dense_codecs
 from .lanes import as_nodes
 from .learning import learning_speed
 from .needs import busy_batch
@@ -229,9 +229,6 @@ def _candidates(job: Job, fixed: Mapping[str, Any], stages: int, formats: Sequen
     plan += [(length, codec, density) for codec, density in formats if codec in sparse for length in lengths]
     for length, codec, density in plan:
         for size in sizes:
-            members = math.ceil(replicas / math.ceil(replicas / size))
-            if codec in sparse and "codec" not in fixed and not is_sparse_useful(density, members, job.protocol):
-                continue
             nodes = replicas if job.is_divided and replicas <= size else 0
             settings = Settings(batch, length, codec, max_group=size, stages=stages, density=density, nodes=nodes)
             yield from _overlapped(job, settings, fixed)

@@ -272,7 +272,7 @@ class TrafficPlan:
         """Return the bytes of the members' statements in the rosters that all nodes send each other."""
         if self.audits is None or self.audits.auditor is None:
             return 0.0
-        members = math.ceil(self.found.replicas / self.found.groups)
+        members = self.found.members
         roster = members * STATEMENT_BYTES
         return LINE_BYTES * self._averages * COPIES * members * (members - 1) * roster
 

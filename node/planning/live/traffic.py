@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from atoll.protocol.base.rates import LINE_BYTES
 
 from ..dates import DAY
+from ..formats import bytes_both_ways
 from ..learning import token_value
 from ..prediction import Prediction
 from ..traffic import MonthlyTraffic
@@ -28,7 +29,7 @@ class LiveTraffic:
 
     Args:
         forecaster: The model of the run.
-        budget: The stated budgets. The default for home links only rules out finer codecs and shorter rounds.
+        budget: The stated budgets. The default for home links only rules out the choices that :meth:`adds_bytes` finds.
         attended: The share of the time in which the run trains as it does now.
     """
 
@@ -70,10 +71,13 @@ class LiveTraffic:
         return self.overshoot(forecast) <= max(self.overshoot(self._forecaster.current), 1)
 
     def adds_bytes(self, forecast: Forecast) -> bool:
-        """Return whether a choice sends notably more, by a finer codec or by shorter rounds."""
+        """Return whether a choice sends notably more, by a finer codec, by larger averages or by shorter rounds."""
         current = self._forecaster.current
         changed = forecast.choice.directions_from(current.choice)
-        is_lavish = changed.get("compression", 0) < 0 or changed.get("length", 0) < 0
+        # With nine members, ``sparse`` has smaller contributions than ``int2``, but moves more bytes in all.
+        members = forecast.prediction.members
+        is_larger = bytes_both_ways(forecast.choice.format, members) > bytes_both_ways(current.choice.format, members)
+        is_lavish = is_larger or changed.get("compression", 0) < 0 or changed.get("length", 0) < 0
         if self._is_negligible or not is_lavish:
             return False
         return self.month(forecast).volunteer > self.month(current).volunteer

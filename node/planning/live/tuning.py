@@ -18,7 +18,6 @@ from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.rules.manifest import Manifest
 
-from ..formats import is_sparse_useful
 from ..learning import token_value
 from ..search import MIN_ROUNDS
 from ..traffic_budget import TrafficBudget
@@ -232,7 +231,6 @@ class _Ranking:
             for forecast in map(self.forecast, possible)
             if _has_enough_rounds(forecast, self.unchanged)
             and not _overloads_links(forecast, self.unchanged)
-            and not _is_needlessly_sparse(forecast, manifest, kept)
             and traffic.allows(forecast)
         ]
         self.forecasts = self._worth_their_bytes(forecasts)
@@ -303,14 +301,6 @@ def _has_enough_rounds(forecast: Forecast, current: Forecast) -> bool:
     if is_newly_sparse and forecast.rounds_left < SPARSE_ROUNDS:
         return False
     return choice.inner_steps <= current.choice.inner_steps or forecast.rounds_left >= MIN_ROUNDS
-
-
-def _is_needlessly_sparse(forecast: Forecast, manifest: Manifest, kept: Collection[str]) -> bool:
-    """Return whether a choice brings in a sparse format although a dense codec has less loss and fewer bytes."""
-    choice = forecast.choice
-    if not get_codec(choice.codec).is_sparse or choice.format == manifest.codec.format or "codec.name" in kept:
-        return False
-    return not is_sparse_useful(choice.density, forecast.prediction.replicas, manifest.protocol)
 
 
 def _overloads_links(forecast: Forecast, current: Forecast) -> bool:

@@ -13,8 +13,8 @@ from atoll.node.planning.learning import planned_loss
 from atoll.node.planning.live import report
 from atoll.node.planning.live.choices import Choice, choices
 from atoll.node.planning.live.tuning import tune
-from atoll.node.planning.planner import PlanOptions, plan_for_host
-from atoll.node.planning.prediction import predict
+from atoll.node.planning.planner import PlanOptions, make_plan, plan_for_host
+from atoll.node.planning.prediction import MFU, predict
 from atoll.node.planning.traffic import monthly_traffic
 from atoll.node.planning.traffic_budget import TrafficBudget
 from atoll.protocol.base.errors import UsageError
@@ -99,10 +99,21 @@ def test_an_older_protocol_gets_only_its_own_codecs_and_still_keeps_the_budget()
     assert old.traffic.month.volunteer <= 600 * GB
 
 
-def test_sparse_is_not_chosen_where_int2_has_less_loss_and_fewer_bytes():
+def test_sparse_saves_no_traffic_where_int2_has_less_loss_and_fewer_bytes():
     assert is_sparse_useful(256, 2, 9)
     assert not is_sparse_useful(256, 30, 9)
     assert not is_sparse_useful(64, 100, 9)
+
+
+@pytest.mark.slow
+def test_a_plan_takes_sparse_for_slow_uplinks_but_int2_to_keep_a_budget():
+    links = {"up": "1Mbit", "down": "100Mbit", "relay_rate": "500Mbit", "helper_rate": "500Mbit"}
+    run = {"preset": "1b", "nodes": 8, "gpu": "h100", "mfu": MFU, "tokens": 10**11, **links}
+    fastest = make_plan(PlanOptions.read(run | {"volunteer_traffic": "none"}))
+    assert fastest.found.settings.format == "sparse-256"
+    frugal = make_plan(PlanOptions.read(run | {"volunteer_traffic": "300GB"}))
+    assert frugal.found.settings.format == "int2"
+    assert frugal.traffic.overshoot() <= 1
 
 
 # --- live runs
@@ -120,6 +131,20 @@ LAVISH = "codec.name=int8", "round.inner_steps=100"
 
 def test_a_tuning_does_not_undo_the_savings_of_a_plan():
     assert not tune(live()).values
+
+
+@pytest.mark.slow_after(1)
+def test_sparse_replaces_int2_only_within_the_budget_of_a_home():
+    usual = live()
+    speed = usual.volunteers[0].speed
+    survey = survey_of(usual.manifest, [Home(speed=speed)] * 8 + [Home(0.3, 10, speed)] * 4)
+    assert survey.manifest.codec.name == "int2"
+    assert tune(survey).best.choice.codec == "sparse"
+
+    # The nodes move 580 GB a month. Smaller contributions with larger averages would take that beyond 600 GB.
+    heavier = replace(survey, use=replace(survey.use, usual_traffic=4 * survey.use.usual_traffic))
+    tuning = tune(heavier, kept={"round.inner_steps"})
+    assert 500 * GB < tuning.traffic.month(tuning.best).volunteer <= 600 * GB
 
 
 @pytest.mark.parametrize(("protocol", "codecs"), [(9, {"int4", "int2"}), (8, {"int4", "sparse"})])

@@ -11,8 +11,12 @@ from atoll.node.data.schedule import MANY_EPOCHS
 from atoll.node.hosting.adviser import advice_in
 from atoll.node.organiser.steering.changes import revise, with_same_budget
 from atoll.node.planning.live import report
+from atoll.node.planning.live.time_left import TimeLeft
 from atoll.node.planning.live.tuning import WORTH, WORTH_REVERSING, tune
+from atoll.protocol.rules.permission.bounds import check_bounds
 from atoll.protocol.watch.links import Link
+from atoll.protocol.wire.messages import Head
+from atoll.protocol.wire.transition import Base
 
 from .surveys import Home, planned, survey_of
 
@@ -52,7 +56,8 @@ def test_a_run_that_goes_as_planned_is_left_alone(protocol):
         (["protocol=5"], CROWD, 400),
         (["protocol=5", "round.overlap=0", "round.fragments=1"], QUARTER, 100),
         (["protocol=4", "round.by=steps"], QUARTER, 100),
-        (["protocol=8"], SLOW_THIRD, 100),  # Only `sparse` mends this, which later protocols replace with `int2`.
+        (["protocol=8"], SLOW_THIRD, 100),
+        ([], SLOW_THIRD, 100),
         ([], CROWD, 400),
     ],
 )
@@ -70,6 +75,41 @@ def test_one_change_mends_a_wrong_plan_as_predicted_and_none_follows(settings, h
     assert after.current.speed == pytest.approx(tuning.best.speed, rel=0.05)
     assert after.current.seconds_left == pytest.approx(tuning.seconds_left, rel=0.05)
     assert after.current.tokens_left == pytest.approx(tuning.current.tokens_left, rel=0.05)
+
+
+@pytest.mark.slow_after(1)
+@pytest.mark.parametrize("slow", [Home(1, 10), Home(2, 10), Home(1, 50)], ids=str)
+def test_a_new_run_with_slow_uplinks_is_tuned_as_well_as_one_without_int2(slow):
+    homes = [Home()] * 6 + [slow] * 3
+    old = tune(survey_of(planned("protocol=8"), homes))
+    new = tune(survey_of(planned(), homes))
+    assert new.gain >= old.gain > WORTH
+    assert new.best.merged_share >= old.best.merged_share
+
+
+@pytest.mark.slow_after(1)
+def test_a_server_may_mend_a_third_of_slow_links_by_the_date_and_then_leaves_the_run_alone():
+    manifest = planned()
+    goal = {"time": TimeLeft(2000), "epoch_tokens": lambda: 10**11}
+    tuning = tune(survey_of(manifest, SLOW_THIRD), **goal)
+    assert tuning.best.merged_share > 0.99
+
+    revised = applied(tuning)
+    signed = manifest.replace(tuning={"max_tokens": 10**11})
+    step = tuning.forecaster.survey.testimony.window.commits[-1].outer_step
+    done = tuning.forecaster.tokens_done
+    base = Base(manifest.run_id, Head(b"h" * 32, step, done, step, step), b"d" * 32, done, 0)
+    check_bounds(signed, signed, revised.replace(tuning={"max_tokens": 10**11}), base)
+
+    after = tune(survey_of(revised, SLOW_THIRD, trained=done), **goal)
+    assert after.best.choice == tuning.best.choice
+
+
+def test_links_that_only_very_long_rounds_would_mend_are_left_behind():
+    tuning = tune(survey_of(planned(), [Home()] * 6 + [Home(0.5, 10)] * 3))
+    assert tuning.values == {}
+    assert tuning.fullest.merged_share > 0.95
+    assert "outweighs the gain" in advice(tuning)
 
 
 def test_the_server_reads_the_advice_from_the_json():
