@@ -31,6 +31,7 @@ from atoll.options import (
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import run_to_end
 from atoll.protocol.libp2p.daemon.ports import ALL_INTERFACES
+from atoll.protocol.libp2p.daemon.proxied import TRUSTED_PROXIES
 from atoll.protocol.libp2p.streams.rate_options import read_caps, read_relay_rate
 from atoll.protocol.watch.about import Recruiting
 
@@ -107,6 +108,17 @@ def bootstrap(
         ),
     ] = None,
     upnp: UpnpOption = False,
+    trusted_proxies: Annotated[
+        int,
+        network_option(
+            "--trusted-proxies",
+            "How many reverse proxies the peers pass, such as 2 for a CDN and nginx. Each must append to "
+            "X-Forwarded-For. With too high a number, a visitor can choose its address.",
+            "N",
+            min=0,
+            max=16,
+        ),
+    ] = TRUSTED_PROXIES,
 ) -> int:
     """Start a bootstrap peer, which serves a run's manifest and files, and print the run's address.
 
@@ -158,6 +170,7 @@ def bootstrap(
         relay_rate=read_relay_rate(relay, relay_rate),
         caps=replace(read_caps(max_upload, max_download), is_helper=helper),
         upnp=upnp,
+        trusted_proxies=trusted_proxies,
     )
     return run_to_end(run_bootstrap(options), service=True)
 

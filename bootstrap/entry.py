@@ -33,6 +33,7 @@ from atoll.protocol.base.rates import UNCAPPED, Caps
 from atoll.protocol.base.shutdown import aside, ending, on_signals
 from atoll.protocol.base.state_folder import IRREPLACEABLE, StateFolder, default_state, folder_error
 from atoll.protocol.libp2p.daemon.ports import reserve
+from atoll.protocol.libp2p.daemon.proxied import TRUSTED_PROXIES
 from atoll.protocol.libp2p.peers.peer_cache import PeerBook
 from atoll.protocol.libp2p.peers.run_handshake import OTHER_RUN
 from atoll.protocol.membership.names import NameBook
@@ -116,6 +117,8 @@ class BootstrapOptions:
     """The upload and download caps."""
     upnp: bool = False
     """Whether to have the router forward the ports."""
+    trusted_proxies: int = TRUSTED_PROXIES
+    """The number of reverse proxies in front of the page's port, if peers connect through it."""
 
     @property
     def shares_port(self) -> bool:
@@ -196,9 +199,12 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         stack.push_async_callback(transport.close)
         if shared_port is not None:
             daemon_port = Multiaddr.parse(transport.bound()[-1]).port
-            sharing = SharedPort(urlsplit(str(watch.url)).port or 0, daemon_port)
+            monitor_port = urlsplit(str(watch.url)).port or 0
+            sharing = SharedPort(monitor_port, daemon_port, options.trusted_proxies, partial(_warn, log))
             await stack.enter_async_context(sharing.serving(shared_port))
             watch.url = url_of(shared_port)
+        elif options.trusted_proxies != TRUSTED_PROXIES:
+            _warn(log, "--trusted-proxies has no effect, because no peers come through the page's port")
         own = OwnAddress(transport, partial(run_address, run, signer, options=options))
         if options.upnp:
             page_port = urlsplit(str(watch.url)).port if options.watch.is_page_public else None

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
 import socket
 from collections import Counter
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 
-from atoll.protocol.libp2p.daemon.proxied import on_behalf_of
+from atoll.protocol.libp2p.daemon.proxied import TRUSTED_PROXIES, on_behalf_of
 from atoll.protocol.wire.address import Multiaddr
+
+from .visitors import ProxyWatch, Visitor
 
 LOOPBACK = "127.0.0.1"
 DAEMON_LISTEN = f"/ip4/{LOOPBACK}/tcp/0/ws"
@@ -52,21 +53,10 @@ class RequestHead:
         kept = [line for line in self._headers if not line.lower().startswith(b"connection:")]
         return b"\r\n".join([self._request, *kept, b"Connection: close", b"", b""])
 
-    def client(self, sender: str) -> str | None:
-        """Return the public IP address of the client, if it is known. The connection comes from ``sender``.
-
-        Only a proxy in this network is believed, and only the last address, which that proxy has added itself.
-        """
-        forwarded = self._values(b"x-forwarded-for")
-        return _public(sender) or (_public(forwarded[-1].decode("latin-1")) if forwarded else None)
-
-
-def _public(text: str) -> str | None:
-    try:
-        address = ipaddress.ip_address(text.removeprefix("::ffff:"))
-    except ValueError:
-        return None
-    return str(address) if address.is_global and not address.is_multicast and "%" not in text else None
+    def visitor(self, sender: str, proxies: int) -> Visitor:
+        """Return who has sent this request, which has come from ``sender`` and through so many trusted proxies."""
+        forwarded = [entry.decode("latin-1") for entry in self._values(b"x-forwarded-for")]
+        return Visitor.of(sender, forwarded, proxies)
 
 
 class SharedPort:
@@ -75,9 +65,19 @@ class SharedPort:
     Args:
         page_port: The monitor's port on loopback.
         daemon_port: The daemon's WebSocket port on loopback.
+        proxies: The number of reverse proxies in front of this port, whose word on a peer's address is believed.
+        on_warning: Is told once if that number seems wrong.
     """
 
-    def __init__(self, page_port: int, daemon_port: int) -> None:
+    def __init__(
+        self,
+        page_port: int,
+        daemon_port: int,
+        proxies: int = TRUSTED_PROXIES,
+        on_warning: Callable[[str], None] = lambda message: None,
+    ) -> None:
+        self._proxies = proxies
+        self._watch = ProxyWatch(proxies, on_warning)
         self._page_port = page_port
         self._daemon_port = daemon_port
         self._open: Counter[str] = Counter()
@@ -130,14 +130,14 @@ class SharedPort:
         sender, *_ = writer.get_extra_info("peername") or [""]
         inner_writer.write(head.data if head.is_websocket else head.closing())
         try:
-            with on_behalf_of(head.client(sender) if head.is_websocket else None, local_port):
-                if head.is_websocket and not await _pass_on_upgrade(inner_reader, writer):
-                    return
-                inbound = asyncio.create_task(_copy(reader, inner_writer))
-                try:
-                    await _copy(inner_reader, writer)
-                finally:
-                    inbound.cancel()
+            if not head.is_websocket:
+                await _copy_both_ways(reader, writer, inner_reader, inner_writer)
+                return
+            visitor = head.visitor(sender, self._proxies)
+            with on_behalf_of(visitor.address, local_port):
+                if await _pass_on_upgrade(inner_reader, writer):
+                    with self._watch.connected(visitor):
+                        await _copy_both_ways(reader, writer, inner_reader, inner_writer)
         finally:
             inner_writer.transport.abort()
 
@@ -152,6 +152,20 @@ async def _pass_on_upgrade(daemon: asyncio.StreamReader, client: asyncio.StreamW
     is_accepted = answer.startswith(b"HTTP/1.1 101 ")
     client.write(answer if is_accepted else _NOT_A_HANDSHAKE)
     return is_accepted
+
+
+async def _copy_both_ways(
+    reader: asyncio.StreamReader,
+    writer: asyncio.StreamWriter,
+    inner_reader: asyncio.StreamReader,
+    inner_writer: asyncio.StreamWriter,
+) -> None:
+    """Copy between a client and a service, until the service has ended."""
+    inbound = asyncio.create_task(_copy(reader, inner_writer))
+    try:
+        await _copy(inner_reader, writer)
+    finally:
+        inbound.cancel()
 
 
 async def _copy(source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:

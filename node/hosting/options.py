@@ -17,6 +17,7 @@ from atoll.monitoring.options import EVERYWHERE, WatchOptions, parse_endpoint
 from atoll.node.data.pinning import absolute
 from atoll.node.data.sources import split_weights
 from atoll.node.planning.traffic_budget import TrafficBudget
+from atoll.protocol.libp2p.daemon.proxied import TRUSTED_PROXIES
 from atoll.protocol.sync.file_list import SCHEME
 from atoll.protocol.watch.about import Recruiting
 from atoll.protocol.wire.address import listen_addresses, read_address
@@ -159,6 +160,7 @@ class BootstrapOptions(OptionGroup):
     listen: list[str] | None = None
     announce: list[str] | None = None
     upnp: bool | None = None
+    trusted_proxies: int | None = None
     peer: list[str] | None = None
     address_file: str | None = None
     relay_rate: str | None = None
@@ -190,6 +192,10 @@ class BootstrapOptions(OptionGroup):
     @property
     def http_or_default(self) -> str:
         return f"{EVERYWHERE}:{HTTP_PORT}" if self.http is None else self.http
+
+    @property
+    def proxies_or_default(self) -> int:
+        return TRUSTED_PROXIES if self.trusted_proxies is None else self.trusted_proxies
 
     @property
     def public_page_port(self) -> int | None:

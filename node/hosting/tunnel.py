@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import re
 import secrets
 import ssl
 from dataclasses import replace
@@ -15,6 +16,7 @@ from atoll.node.hub.certificates import stale_variable, trust_advice
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.base.errors import AddressError, NetworkError, UsageError
 from atoll.protocol.base.printable import printable
+from atoll.protocol.libp2p.daemon.proxied import TRUSTED_PROXIES
 from atoll.protocol.wire.address import Multiaddr, announce_addresses
 
 PATIENCE = 10.0
@@ -48,8 +50,10 @@ def tunnel_url(public: Multiaddr) -> str:
     return f"https://{host}/" if public.port == HTTPS_PORT else f"https://{host}:{public.port}/"
 
 
-async def check_tunnel(public: Multiaddr, http: str) -> None:
+async def check_tunnel(public: Multiaddr, http: str, proxies: int = TRUSTED_PROXIES) -> None:
     """Listen at the page's port ``http`` for a moment, and ask the tunnel for a WebSocket as a node would.
+
+    It warns unless the request has passed as many ``proxies`` as the server trusts.
 
     Raises:
         NetworkError: The request does not arrive as one for a WebSocket.
@@ -80,10 +84,29 @@ async def check_tunnel(public: Multiaddr, http: str) -> None:
             f"{url} leads here, but does not pass on WebSocket requests; turn them on in the tunnel or proxy "
             "(docs/host.md has the lines for nginx)"
         )
-    if b"\r\nx-forwarded-for:" not in arrived[0]:
+    if proxies:
+        _check_proxies(url, arrived[0], proxies)
+
+
+def _check_proxies(url: str, head: bytes, trusted: int) -> None:
+    """The test request was sent without X-Forwarded-For, so each entry in ``head`` comes from a proxy."""
+    lines = re.findall(rb"\r\nx-forwarded-for:([^\r]*)", head)
+    found = sum(len(line.split(b",")) for line in lines)
+    if not found:
         print_warning(
             f"{url} does not send X-Forwarded-For, so the server cannot tell nodes whether their ports are open, which "
             "can slow the rounds; turn that header on in the tunnel or proxy"
+        )
+    elif found > trusted:
+        print_warning(
+            f"{url} leads through {found} proxies, but the server trusts {trusted}, so it takes a proxy's address for "
+            f"every volunteer's; give --trusted-proxies {found}"
+        )
+    elif found < trusted:
+        print_warning(
+            f"--trusted-proxies is {trusted}, but X-Forwarded-For from {url} shows only {found}, so the server learns "
+            "no address, or one that a visitor has chosen; make each proxy append to that header, or give "
+            f"--trusted-proxies {found}"
         )
 
 

@@ -111,7 +111,7 @@ async def _check_way(
     options: ServerOptions, public: Multiaddr, places: list[Multiaddr], forwarded: dict[int, int], peer: PeerId | None
 ) -> None:
     if options.has_tunnel:
-        await check_tunnel(public, options.http_or_default)
+        await check_tunnel(public, options.http_or_default, options.proxies_or_default)
     elif options.upnp:
         await check_router(public.name, forwarded, peer)
     else:

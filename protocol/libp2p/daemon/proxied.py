@@ -9,6 +9,9 @@ import contextlib
 import re
 from collections.abc import Iterator
 
+TRUSTED_PROXIES = 1
+"""The number of reverse proxies that a server believes, unless the organiser names another."""
+
 _CLIENTS: dict[int, str] = {}
 
 

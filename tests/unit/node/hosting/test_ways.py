@@ -5,6 +5,7 @@ import json
 
 import pytest
 
+from atoll.node.hosting import tunnel
 from atoll.node.hosting.summary import Summary
 from atoll.node.hosting.tunnel import tunnel_address, tunnel_url
 from atoll.protocol.base.errors import UsageError
@@ -127,6 +128,36 @@ def test_a_tunnel_is_the_servers_address_and_its_traffic_is_stated(host):
 def test_a_tunnel_that_cannot_work_is_refused(home, words, code, fix):
     refused = home("--public-name", f"https://127.0.0.1:{free_port()}", *words)
     assert (refused.code, fix in refused.errors[0]) == (code, True)
+
+
+@pytest.mark.parametrize(
+    ("lines", "trusted", "advice"),
+    [
+        (["11.0.0.1"], 1, None),
+        (["11.0.0.1, 12.0.0.1"], 1, "give --trusted-proxies 2"),
+        (["11.0.0.1", "12.0.0.1"], 2, None),
+        (["12.0.0.1"], 2, "give --trusted-proxies 1"),
+        ([], 1, "does not send X-Forwarded-For"),
+        ([], 0, None),
+    ],
+)
+def test_the_proxies_are_counted_and_the_trusted_ones_remembered(host, signed, monkeypatch, lines, trusted, advice):
+    async def through_proxies(url):
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        headers = "".join(f"X-Forwarded-For: {line}\r\n" for line in lines)
+        writer.write(f"GET {url} HTTP/1.1\r\nUpgrade: websocket\r\n{headers}\r\n".encode())
+        await reader.read()
+        writer.close()
+
+    port = free_port()
+    monkeypatch.setattr(tunnel, "_request_websocket", through_proxies)
+    way = "--public-name", "https://127.0.0.1", "--listen", host.port, "--http", port, "--trusted-proxies", trusted
+    for started in (host(*signed, *way, is_first=False), host(is_first=False)):
+        assert f"--trusted-proxies={trusted}" in started.server.bootstrap
+        if advice is None:
+            assert "prox" not in started.err
+        else:
+            assert advice in started.err
 
 
 def test_the_test_of_a_tunnel_names_a_stale_variable(home, monkeypatch):
