@@ -129,7 +129,9 @@ class ConsoleEcho:
         clock: Callable[[], float] = time.monotonic,
         unit: str = "tokens",
         is_verbose: bool = False,
+        is_for_organiser: bool = False,
     ) -> None:
+        self._is_for_organiser = is_for_organiser
         self._clock = clock
         self._wording = Wording(unit, is_verbose=is_verbose)
         self._is_verbose = is_verbose
@@ -319,6 +321,8 @@ class ConsoleEcho:
     def _line(self, event: dict[str, Any], is_news: bool) -> str | None:
         if _is_routine(event) or self._is_one_of_many(event):
             return None
+        if event["event"] == "warning" and self._is_for_organiser:
+            return self._wording.line(event | {"for_organiser": False})
         if event["event"] == "void":
             self._aborts += 1
             if self._aborts >= ABORTS:

@@ -80,7 +80,8 @@ def _fitted(event: dict[str, Any]) -> str:
 def describe(event: dict[str, Any], of: Any = None) -> str | None:
     """Return the console line for an event, or None if it has none.
 
-    Progress is shown in outer steps. A round number appears only in lines about that particular round.
+    Progress is shown in outer steps. A round number appears only in lines about that particular round. A
+    warning for the organiser has none, because a volunteer or a user of the model cannot act on it.
 
     Args:
         event: The event. Use :func:`describe_progress` for ``progress`` events.
@@ -213,7 +214,7 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
         return describe_divergence(event)
     if kind == "recovered":
         return f"{outer_step(event, of)}: training has recovered from its divergence"
-    if kind == "warning":
+    if kind == "warning" and not event.get("for_organiser"):
         return f"warning: {event.get('message')}"
     if kind == "exit":
         return f"exiting: {event.get('reason') or 'done'}"

@@ -208,7 +208,7 @@ async def run_observer(
         on_checkpoint: A command to run on exports of the model.
         publish: Where to upload the model.
     """
-    with closing(ConsoleEcho(options.log, is_verbose=options.is_verbose)) as echo:
+    with closing(ConsoleEcho(options.log, is_verbose=options.is_verbose, is_for_organiser=True)) as echo:
         echo.tell_waits()
         watch = NodeWatch(options.watch, echo, is_data_shared=options.data is None, is_observer=True)
         async with (

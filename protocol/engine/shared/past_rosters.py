@@ -71,7 +71,7 @@ class PastRosters:
         self._context = context
         self._manifest = context.manifest
         self._rules = context.manifest.round
-        self._advice = UncountedWorkAdvice(context.manifest, lambda message: context.events("warning", message=message))
+        self._advice = UncountedWorkAdvice(context.manifest, context.events)
 
         # Who takes part
         self.members: list[Member] = []

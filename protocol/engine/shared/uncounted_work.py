@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from statistics import median_high
 
+from atoll.protocol.base.refusal_log import Events
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Member, Roster
 
@@ -19,10 +19,10 @@ OVERSHOOT = 0.03
 class UncountedWorkAdvice:
     """Gives each of these warnings once."""
 
-    def __init__(self, manifest: Manifest, warn: Callable[[str], None]) -> None:
+    def __init__(self, manifest: Manifest, events: Events) -> None:
         self._manifest = manifest
         self._rules = manifest.round
-        self._warn = warn
+        self._events = events
         self._surplus_commits = 0
         """The commits in a row in which this peer was far beyond its allowance."""
 
@@ -38,10 +38,11 @@ class UncountedWorkAdvice:
         else:
             self._surplus_commits = 0
         if self._surplus_commits == warn_at:
-            self._warn(
+            message = (
                 f"this node trains {times_median:.1f} times as much as the median member, but its allowance is "
                 f"{allowance}, so its updates are scaled down. {self._remedy(times_median, allowance)}"
             )
+            self._events("warning", message=message)
 
     def _work_of(self, member: Member) -> int:
         # With a divided batch, a fast node is meant to have more tokens, but as many steps as the others.
@@ -65,7 +66,7 @@ class UncountedWorkAdvice:
         """Warn when the tokens that this peer does not count have grown enough to make the run overshoot."""
         limit = OVERSHOOT * self._manifest.round_tokens * self._manifest.budget.rounds
         if before < limit <= after:
-            self._warn(
+            self._warn_organiser(
                 f"the run may train over {OVERSHOOT:.0%} more tokens than its budget, and repeat some "
                 "data, because the work of members that are clipped or exceed their allowance does not count. "
                 "`atoll status` and the run's page show who they are"
@@ -85,8 +86,12 @@ class UncountedWorkAdvice:
         excess_rounds = trained_rounds - planned_rounds
         one_inner_step = 1 / self._rules.inner_steps
         if excess_rounds > max(OVERSHOOT * budget_rounds, one_inner_step):
-            self._warn(
+            self._warn_organiser(
                 f"the run has trained {excess_rounds / budget_rounds:.0%} more tokens than its budget, "
-                "probably because nodes keep training while a round forms. Raise round.inner_steps to make rounds "
-                "longer"
+                "probably because nodes keep training while a round forms. If you extend it or start another, raise "
+                "round.inner_steps to make rounds longer"
             )
+
+    def _warn_organiser(self, message: str) -> None:
+        """Every peer logs such a warning, because any of them may be the organiser's, but few show it."""
+        self._events("warning", message=message, for_organiser=True)

@@ -108,7 +108,7 @@ def test_the_budget_holds_if_nodes_train_a_round_before_its_call_reaches_them(ru
 
 
 @pytest.mark.long
-def test_every_node_warns_if_too_few_rounds_remain_to_return_to_the_budget():
+def test_every_node_logs_a_warning_if_too_few_rounds_remain_to_return_to_the_budget():
     run = planned(2, rounds=4, robust=False, allowance=0)
     swarm = started(run, [0.002] * 3)
 
