@@ -43,6 +43,11 @@ def install_command(url: str | None = None, *, is_library: bool = False, is_test
     return shlex.join(["pipx", "install", source])
 
 
+def archive_install_command(*, is_library: bool) -> str:
+    """Return the command that installs atoll from the archive that an organiser without a public URL hands out."""
+    return "pip install ./atoll.zip" if is_library else "pipx install './atoll.zip[tested]'"
+
+
 @cache
 def _own_source() -> str | None:
     """Return the URL that the installer has recorded (PEP 610), unless it is local or may hold a secret."""

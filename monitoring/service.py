@@ -51,7 +51,15 @@ from .audits import audits_of
 from .compute.window import rules_of
 from .options import WatchOptions, listen, url_of
 from .poller import Poller
-from .recruiting import describe_data, describe_model, has_own_loop, install_command, join_command, unit_of
+from .recruiting import (
+    archive_install_command,
+    describe_data,
+    describe_model,
+    has_own_loop,
+    install_command,
+    join_command,
+    unit_of,
+)
 from .results.answers import replace_prompts
 from .results.commands import export_command, extend_command
 from .results.drift import drift_remedy
@@ -400,6 +408,7 @@ def describe_run(
         own_loop=has_own_loop(manifest),
         install=install_command(recruiting.install, is_library=has_own_loop(manifest)),
         install_tested=install_command(recruiting.install, is_library=has_own_loop(manifest), is_tested=True),
+        install_archive=archive_install_command(is_library=has_own_loop(manifest)),
         round_bytes=round_bytes(manifest),
         invitation=invitation,
         **recruiting.texts(),

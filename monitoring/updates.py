@@ -33,6 +33,7 @@ class About(msgspec.Struct, frozen=True):
     invitation: str | None = None
     install_tested: str | None = None
     planned_traffic: str | None = None
+    install_archive: str | None = None
 
 
 class RoundRules(msgspec.Struct, frozen=True):

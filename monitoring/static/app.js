@@ -164,9 +164,8 @@ function drawJoining(run) {
   ]));
   // A script imports atoll, so it has to be installed in the script's own environment.
   const where = about.own_loop ? "into the environment of the organiser's training script" : "on Linux or WSL2";
-  setText("install-step", about.install ? `1. Install atoll ${where}:` : `1. Install atoll ${where}. The organiser can tell you where to get it.`);
-  setText("install", about.install_tested ?? "");
-  $("install").hidden = $("copy-install").hidden = !about.install;
+  setText("install-step", about.install ? `1. Install atoll ${where}:` : `1. Ask the organiser for the file atoll.zip, and install it ${where}:`);
+  setText("install", about.install_tested ?? about.install_archive ?? "");
   setText("join-step", about.own_loop ? "2. Run that script with this run's address. It joins with:" : "2. Start a node:");
   setText("join", withPageUrl(run.join ?? ""));
   setText("join-in-full", run.join ?? "");

@@ -12,7 +12,13 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from atoll.monitoring.options import EVERYWHERE, parse_endpoint
-from atoll.monitoring.recruiting import describe_model, has_own_loop, install_command, join_command
+from atoll.monitoring.recruiting import (
+    archive_install_command,
+    describe_model,
+    has_own_loop,
+    install_command,
+    join_command,
+)
 from atoll.node.models.config import DataConfig
 from atoll.node.planning.server import ServerPlan
 from atoll.protocol.base.units import human_bytes, several
@@ -155,7 +161,7 @@ class Summary:
             return [fields["install_tested"]]
         if self._is_local:
             return []
-        return ["pip install ./atoll.zip" if has_own_loop(self.manifest) else "pipx install './atoll.zip[tested]'"]
+        return [archive_install_command(is_library=has_own_loop(self.manifest))]
 
     def _short_join(self, fields: dict[str, Any]) -> str:
         """Return the command with the page's URL, if volunteers can reach the page and need nothing else."""

@@ -40,9 +40,9 @@ needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason="ne
 
 
 @contextlib.contextmanager
-def serving(folder, **settings):
+def serving(folder, about=ABOUT, **settings):
     write_advice(folder, Advice(0, time.time() + 3600, 0.25, MARKUP))
-    run = replace(RUN, name=MARKUP, about=ABOUT, rules=RULES, tune="atoll run tune ADDRESS --key owner.key")
+    run = replace(RUN, name=MARKUP, about=about, rules=RULES, tune="atoll run tune ADDRESS --key owner.key")
     run = replace(run, address="atoll:run+secret-ticket@server")
     with MonitorProcess(run, folder, **settings) as monitor:
         update = steps(1, 40, PEERS, start=time.time() - 400)
@@ -203,6 +203,17 @@ def test_the_page_keeps_text_as_text_on_a_phone_and_works_by_keyboard(tmp_path):
             page.wait_for_selector("#diverging")
             assert problems == []
         page.wait_for_selector("#offline")
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(CHROMIUM is None, reason="needs chromium on the PATH")
+def test_without_a_public_source_the_page_shows_how_to_install_from_an_archive(tmp_path):
+    with chromium() as browser, serving(tmp_path, About(install_archive="pipx install z")) as monitor:
+        page, problems = open_page(browser, monitor.url)
+        page.wait_for_selector("#install:has-text('pipx install z')")
+        assert "Ask the organiser for the file atoll.zip" in page.inner_text("#install-step")
+        assert page.is_visible("#copy-install")
+        assert problems == []
 
 
 @pytest.mark.slow

@@ -91,12 +91,14 @@ def test_a_run_with_an_own_loop_counts_samples_and_is_joined_from_python():
     shown = describe_run(run, PLAIN, recruiting=Recruiting(install="https://example.org/a.zip"))
     assert (shown.unit, shown.join) == ("samples", f'atoll.join("{PLAIN}", model)')
     assert shown.about.install == shown.about.install_tested == "pip install https://example.org/a.zip"
+    assert shown.about.install_archive == "pip install ./atoll.zip"
 
 
 def test_the_page_has_the_released_install_command_beside_the_tested_one():
     about = describe_run(manifest(), PLAIN, recruiting=Recruiting(install="https://example.org/a.zip")).about
     assert about.install == "pipx install https://example.org/a.zip"
     assert about.install_tested == "pipx install 'atoll[tested] @ https://example.org/a.zip'"
+    assert about.install_archive == "pipx install './atoll.zip[tested]'"
 
 
 def test_metrics_are_finite_numbers_with_short_printable_names():
