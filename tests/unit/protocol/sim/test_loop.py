@@ -461,8 +461,8 @@ def test_sets_of_tasks_have_one_order_under_any_hash_seed() -> None:
     assert len(digests) == 1
 
 
-def test_speed() -> None:
-    count = 200_000
+def test_a_chain_of_callbacks_is_counted_and_takes_no_virtual_time() -> None:
+    count = 1000
 
     async def main() -> None:
         loop = sim_loop()
@@ -474,9 +474,10 @@ def test_speed() -> None:
             else:
                 done.set_result(None)
 
+        before = loop.callbacks
         again(count)
         await done
+        assert loop.callbacks - before == pytest.approx(count, abs=2)  # The steps of this task are callbacks too.
+        assert loop.time() == 0
 
-    started = time.perf_counter()
     run(main())
-    print(f"{count / (time.perf_counter() - started):,.0f} callbacks per second")

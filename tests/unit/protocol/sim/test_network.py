@@ -7,7 +7,6 @@ import os
 import random
 import subprocess
 import sys
-import time
 from collections.abc import Awaitable, Callable, Coroutine
 from pathlib import Path
 from typing import Any, get_args
@@ -1057,7 +1056,7 @@ def test_random_faults_follow_their_seed() -> None:
 
 
 @pytest.mark.slow
-def test_speed_of_32_hosts_and_1000_messages_each() -> None:
+def test_all_messages_of_32_busy_hosts_arrive() -> None:
     network = SimNetwork(latency=0.03, upload=1e7, download=1e7)
     hosts = [network.host(f"h{number}") for number in range(32)]
     received = 0
@@ -1080,8 +1079,5 @@ def test_speed_of_32_hosts_and_1000_messages_each() -> None:
         await asyncio.gather(*(sender(hosts[i], hosts[(i + 1) % 32]) for i in range(32)))
         await asyncio.sleep(1)
 
-    started = time.perf_counter()
     simulate(network, main)
-    seconds = time.perf_counter() - started
     assert received == 32_000
-    print(f"{received / seconds:,.0f} messages and {network.loop.callbacks / seconds:,.0f} callbacks per second")
