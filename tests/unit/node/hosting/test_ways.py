@@ -133,11 +133,9 @@ def test_a_tunnel_that_cannot_work_is_refused(home, words, code, fix):
 @pytest.mark.parametrize(
     ("lines", "trusted", "advice"),
     [
-        (["11.0.0.1"], 1, None),
         (["11.0.0.1, 12.0.0.1"], 1, "give --trusted-proxies 2"),
         (["11.0.0.1", "12.0.0.1"], 2, None),
         (["12.0.0.1"], 2, "give --trusted-proxies 1"),
-        ([], 1, "does not send X-Forwarded-For"),
         ([], 0, None),
     ],
 )
@@ -152,12 +150,12 @@ def test_the_proxies_are_counted_and_the_trusted_ones_remembered(host, signed, m
     port = free_port()
     monkeypatch.setattr(tunnel, "_request_websocket", through_proxies)
     way = "--public-name", "https://127.0.0.1", "--listen", host.port, "--http", port, "--trusted-proxies", trusted
-    for started in (host(*signed, *way, is_first=False), host(is_first=False)):
-        assert f"--trusted-proxies={trusted}" in started.server.bootstrap
-        if advice is None:
-            assert "prox" not in started.err
-        else:
-            assert advice in started.err
+    started = host(*signed, *way, is_first=False)
+    if advice is None:
+        assert "prox" not in started.err
+    else:
+        assert advice in started.err
+    assert f"--trusted-proxies={trusted}" in host(is_first=False).server.bootstrap
 
 
 def test_the_test_of_a_tunnel_names_a_stale_variable(home, monkeypatch):

@@ -17,7 +17,7 @@ from tests.simulated.swarm import manifest
 
 def exceed_budget(events):
     """Give both warnings about the budget, and one that concerns any peer."""
-    advice = UncountedWorkAdvice(manifest(round={"by": "tokens", "every": 100}), events)
+    advice = UncountedWorkAdvice(manifest(round={"by": "tokens", "every": 100, "grace": 0}), events)
     advice.note_disbelieved(0, 1e9)
     advice.note_end(10**9, 0)
     events("warning", message="the disk is full")
