@@ -4,15 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ipaddress
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import TYPE_CHECKING
 
-from atoll.protocol.base.errors import NetworkError
+from atoll.protocol.base.errors import NetworkError, ResourceError
 from atoll.protocol.libp2p.nat.forwarding import Forwarding, peer_ports
-from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.address import Multiaddr, RunAddress
+from atoll.protocol.wire.identity import Signer
+
+from .options import BootstrapOptions, Run
 
 if TYPE_CHECKING:
     from atoll.protocol.libp2p.transport import HivemindTransport
+
+
+ADDRESS_FILE = "address"
+"""The file with the run address of the previous start. It is used to warn when the address changes."""
 
 
 class OwnAddress:
@@ -76,3 +84,23 @@ class OwnAddress:
             self.is_forwarded = forwarding.is_forwarded
             is_running = True
             yield
+
+
+def run_address(run: Run, signer: Signer, own: list[str], options: BootstrapOptions) -> str:
+    """Return the address that volunteers join with. Loopback addresses are left out if there are others."""
+    if not own:
+        raise ResourceError(
+            "the bootstrap peer found no address under which others could reach it; give one with --announce"
+        )
+    parsed = [Multiaddr.parse(text) for text in own]
+    outside = [found for found in parsed if not found.loopback] or parsed
+    outside.sort(key=lambda found: (not is_public(found), found.host == "ip6", found.transport != ("tcp",)))
+    mine = [str(found.at(signer.peer_id)) for found in outside[:4]]
+    return str(RunAddress(run.manifest.run_id, [*mine, *options.peers]))
+
+
+def is_public(address: Multiaddr) -> bool:
+    try:
+        return ipaddress.ip_address(address.name).is_global
+    except ValueError:
+        return True  # A DNS name is assumed to be public.

@@ -8,9 +8,10 @@ import shutil
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from atoll.protocol.archive.upload import RESERVE, Table, UploadServer
-from atoll.protocol.base.errors import AtollError, DataError, UsageError
+from atoll.protocol.base.errors import AtollError, DataChanged, DataError, UsageError
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.data_pieces import (
@@ -27,6 +28,8 @@ from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.transport import PeerId, Transport
 
 from .data_watch import DataWatch
+from .options import BootstrapOptions
+from .own_address import ADDRESS_FILE
 
 __all__ = ["REPORT_EVERY", "PhaseFiles", "SharedRange", "missing_files", "shared_data", "unshared_data"]
 
@@ -79,6 +82,42 @@ def shared_data(
     if (source := data.get("source", "stdlib")) not in LOCAL_SOURCES:
         raise UsageError(f'--share-data serves local files, and this run has source = "{source}"; leave it out')
     return locate_pieces(data, read_list(data, folder or Path()), paths, _progress(say), folder)
+
+
+class FirstData(NamedTuple):
+    """What a starting peer has found of the data of the run's first manifest."""
+
+    shared: Sequence[SharedRange] = ()
+    verified_since: int = 0
+    """The Unix time in nanoseconds at which the files' check began."""
+    changed_file: str | None = None
+    """A file that differs from the signed one, because of which nothing is shared."""
+
+
+def awaits_local_data(first: Manifest) -> bool:
+    """Return whether a run begins without local data, and may get some later."""
+    return first.access.steerable and first.data.get("source") not in (*LOCAL_SOURCES, "private")
+
+
+async def find_first_data(
+    options: BootstrapOptions, newest: Manifest, say: Callable[[str], None], *, is_further_server: bool
+) -> FirstData:
+    """Verify the data to share, unless the run has other data by now. It raises like :func:`shared_data`."""
+    run, paths, first = options.run, options.share_data, options.run.manifest
+    began = time.time_ns()
+    if paths is None or newest.data != first.data or awaits_local_data(first):
+        return FirstData()
+    try:
+        return FirstData(await aside(lambda: shared_data(first, run.files, paths, say)), began)
+    except DataError as error:
+        if paths:  # Given paths hold a copy, which is mended by copying again or by correcting the path.
+            raise
+        if is_further_server:  # The data comes from the other bootstrap peers.
+            return FirstData()
+        # The owner can give new data only to a live run, so a peer that has served it before starts anyway.
+        if isinstance(error, DataChanged) and first.access.steerable and (run.folder / ADDRESS_FILE).exists():
+            return FirstData(changed_file=error.file)
+        raise
 
 
 def _progress(say: Callable[[str], None], doing: str = "checking") -> OnProgress:

@@ -7,22 +7,20 @@ import contextlib
 import logging
 import os
 import shlex
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Self
 
 import msgspec
 
-from atoll.protocol.audit.book import AuditBook
 from atoll.protocol.base.child_process import ChildProcess, exit_text, keep_running
 from atoll.protocol.base.printable import harmless, printable
 from atoll.protocol.base.refusal_log import Events
 from atoll.protocol.base.shutdown import ending
 from atoll.protocol.membership.admission import TicketAdmission, ticket_state
 from atoll.protocol.membership.names import serve_names
-from atoll.protocol.membership.newcomers import Seats
-from atoll.protocol.membership.server_disks import Forecast, full_disks, own_disk_warning, serve_disk
+from atoll.protocol.membership.server_disks import full_disks, own_disk_warning, serve_disk
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.rules.deadline import encoded_size
@@ -30,7 +28,6 @@ from atoll.protocol.rules.inner_optimizers import INNER_OPTIMIZERS, MUON
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.watch.about import Recruiting
-from atoll.protocol.watch.feed import Feed
 from atoll.protocol.watch.last_vote import serve_last_vote
 from atoll.protocol.watch.lies import LieRow, earliest, lies_by_peer, read_lies
 from atoll.protocol.watch.outlook import Outlook, ask_outlook, serve_outlook
@@ -38,11 +35,10 @@ from atoll.protocol.watch.page_texts import PageTexts
 from atoll.protocol.watch.prompt_requests import serve_prompts
 from atoll.protocol.watch.proxy import serve_proxy
 from atoll.protocol.wire.address import RunAddress, peer_of
-from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.local_address import listener_of
 from atoll.protocol.wire.messages import Member
 from atoll.protocol.wire.passes import Passes
-from atoll.protocol.wire.transport import Admission, PeerId, Transport
+from atoll.protocol.wire.transport import Admission, PeerId
 
 from .alerts.expiries import expiring_tickets
 from .attendance.record import DATE_FILE, read_date
@@ -65,6 +61,7 @@ from .results.commands import export_command, extend_command
 from .results.drift import drift_remedy
 from .results.epochs import may_teach_facts, read_epoch, read_epoch_limit
 from .results.trend import decay_of, restart_of
+from .sources import Sources
 from .stored import was_diverged
 from .suspects import removal_of
 from .updates import About, Expiry, Notice, RelayRow, RunInfo, Settings, Update
@@ -105,6 +102,7 @@ class Watch:
         self._restorable: list[tuple[int, int]] = []
         self._full_disks: list[str] = []
         self._expiries: list[Expiry] = []
+        self._is_host = False
         self._outlook: Outlook | None = None
         """That of the monitor process if the run is hosted from here, and otherwise that of its server."""
 
@@ -121,152 +119,39 @@ class Watch:
             self._listener.close()
 
     @contextlib.asynccontextmanager
-    async def running(
-        self,
-        transport: Transport,
-        signer: Signer,
-        manifest: Manifest,
-        folder: Path,
-        log: Events,
-        address: str,
-        *,
-        feed: Feed | None = None,
-        is_data_shared: bool = False,
-        phases: PhaseLog | None = None,
-        restorable: Callable[[], Awaitable[list[tuple[int, int]]]] | None = None,
-        has_changed_data: Callable[[], bool] = lambda: False,
-        disk_forecast: Callable[[], Forecast | None] = lambda: None,
-        permission: Callable[[], Expiry | None] = lambda: None,
-        own_address: Callable[[], RunAddress] | None = None,
-        audit_book: AuditBook | None = None,
-        seats: Callable[[], Seats | None] = lambda: None,
-    ) -> AsyncIterator[None]:
+    async def watching(self, sources: Sources, log: Events) -> AsyncIterator[None]:
         """Monitor the run for the duration of the block. A failure of the monitoring only causes a warning.
 
         The names in the state folder are served even if the options ask for nothing.
 
         Args:
-            transport: The peer's network.
-            signer: Verifies records and commits.
-            manifest: The run's manifest.
-            folder: The state folder, which holds the history.
+            sources: What to monitor.
             log: Receives the events ``web``, ``verdict`` and ``warning``.
-            address: The run address, for the join command.
-            feed: The peer's own feed, or None for a bootstrap peer.
-            is_data_shared: Whether nodes receive the run's data from peers, and so join without ``--data``.
-            phases: The run's transitions and announcements, which the caller keeps up to date.
-            restorable: Returns the ranges of outer steps that the peer's archive can restore.
-            has_changed_data: Returns whether the peer has stopped serving data files because they have changed.
-            disk_forecast: Returns when a server's disk will be full, if that is soon.
-            permission: Reads when a server's delegation expires, if it has one.
-            own_address: Returns what has become of ``address``, for a server whose router can get another one.
-            audit_book: The auditor's records, which the caller keeps up to date.
-            seats: Returns the state of a server's gate, in a run whose seats are earned.
         """
-        options, run = self._options, RunAddress.parse(address)
-        options.recruiting.check(manifest)
-        is_watcher = may_watch(manifest, phases, run, transport.passes)
-        await serve_names(transport, folder, is_watcher)
-        texts = PageTexts(folder, manifest, options.recruiting)
-        is_host = feed is None and os.path.exists(folder / DATE_FILE)  # noqa: ASYNC240 - once, at the start
-        if feed is None:
-            await texts.serve(transport, is_watcher)
-            await serve_disk(transport, folder, round_bytes(manifest), disk_forecast)
-            await serve_prompts(transport, signer, manifest, partial(replace_prompts, folder))
-            is_vouched = await serve_proxy(transport, signer, manifest, is_watcher)
-
-            def may_see_outlook(peer: PeerId) -> bool:
-                return is_watcher(peer) or is_vouched(peer) or peer == manifest.owner
-
-            if is_host:
-                await serve_outlook(transport, lambda: self._outlook, may_see_outlook)
+        options, folder = self._options, sources.folder
+        options.recruiting.check(sources.manifest)
+        texts = PageTexts(folder, sources.manifest, options.recruiting)
+        self._is_host = sources.is_server and os.path.exists(folder / DATE_FILE)  # noqa: ASYNC240 - only once
         # A host's tuner and `atoll status` need the monitor's forecast, also without a page.
-        if not is_host and not options.is_enabled:
+        is_needed = self._is_host or options.is_enabled
+        await self._answer_peers(sources, texts, has_monitor=is_needed)
+        if not is_needed:
             yield
             return
-        if feed is None:  # Only a monitor that runs keeps its history up to date.
-            await serve_last_vote(transport, partial(was_diverged, folder), is_watcher)
-        poller = Poller(transport, signer, manifest, feed, phases)
-
-        def current_address() -> RunAddress:
-            own = run if own_address is None else own_address()
-            return own if phases is None else phases.newest.address(own)
-
-        def describe() -> RunInfo:
-            recruiting = texts.shown
-            admission = transport.admission
-            join_address, invitation_state = _with_invitation(current_address(), recruiting, admission)
-            info = describe_run(
-                poller.manifest, join_address.with_secret(), is_data_shared, recruiting, invitation_state
-            )
-            return msgspec.structs.replace(
-                info,
-                address=published_address(info, current_address(), is_server=feed is None),
-                listener=listener_of(folder) if feed is None else None,
-                is_shut_out=admission.is_shut_out,
-                has_changed_data=has_changed_data(),
-                epoch_tokens=read_epoch(folder, poller.manifest),
-                epoch_limit=read_epoch_limit(folder, poller.manifest),
-            )
-
-        async def ask_servers() -> None:
-            """Keep up to date what the page shows of the archive, the servers' texts and disks, and proven lies."""
-            is_server = feed is None
-            lies_by_server: dict[PeerId, list[LieRow]] = {}
-            while True:
-                self._restorable = [] if restorable is None else await restorable()
-                await texts.fetch(transport, current_address().peer_ids if is_server else ())
-
-                disk_warnings = await full_disks(transport, current_address().peer_ids)
-                if is_server:
-                    warning = own_disk_warning(signer.peer_id, folder, round_bytes(poller.manifest), disk_forecast())
-                    if warning is not None:
-                        disk_warnings.append(warning)
-                self._full_disks = disk_warnings
-
-                if not is_host:
-                    self._outlook = await ask_outlook(transport, current_address().peer_ids)
-                if is_server:
-                    delegation = await transport.offload_writing(permission)
-                    self._expiries = [*filter(None, [delegation]), *_ticket_expiries(transport.admission, texts.shown)]
-
-                lies_by_server |= await lies_by_peer(transport, current_address().peer_ids)
-                own_lies = await transport.offload_writing(read_lies, folder)
-                reported_lies = [lie for lies in lies_by_server.values() for lie in lies]
-                self._lies = earliest([*own_lies, *reported_lies])
-                await asyncio.sleep(LIES_EVERY)
-
+        poller = Poller(sources.transport, sources.signer, sources.manifest, sources.feed, sources.phases)
+        on_update = partial(self._pass_on, sources, poller, texts)
         settings = Settings(
-            describe(),
+            _describe(sources, poller.manifest, texts.shown),
             os.fsencode(folder),
-            signer.peer_id,
+            sources.signer.peer_id,
             None if self._listener is None else self._listener.fileno(),
             None if options.tensorboard is None else os.fsencode(options.tensorboard),
             options.wandb,
             options.notify,
         )
-
-        def on_update(update: Update) -> None:
-            update.run = describe()
-            update.lies = self._lies
-            update.restorable = self._restorable
-            update.full_disks = self._full_disks
-            update.expiries = self._expiries
-            update.address = str(current_address())
-            newest = Phase.first_of(manifest) if phases is None else phases.newest
-            update.audits = audits_of(audit_book or AuditBook(), newest, seats=seats())
-            if is_host:
-                update.timetable = timetable_of(read_date(folder), newest, signer.peer_id, transport.wall())
-            else:
-                update.outlook = self._outlook
-            update.anchor = self._anchored_step(poller.manifest)
-            if (relay := self._latest.get(("relay", 0))) is not None:
-                update.relay = msgspec.convert(relay, RelayRow)
-            self._send(update)
-
         supervising = asyncio.create_task(self._supervise(settings, folder / LOG_FILE, log))
         polling = asyncio.create_task(self._poll(poller, on_update, log))
-        asking = asyncio.create_task(ask_servers())
+        asking = asyncio.create_task(self._ask_servers(sources, poller, texts))
         if self.url is not None:
             log("web", source=SOURCE, url=self.url)
         try:
@@ -281,6 +166,75 @@ class Watch:
             finally:
                 supervising.cancel()
                 await asyncio.wait([supervising])
+
+    async def _answer_peers(self, sources: Sources, texts: PageTexts, *, has_monitor: bool) -> None:
+        """Serve what the monitors of other peers and the commands ask this peer."""
+        transport, signer, manifest, folder = sources.transport, sources.signer, sources.manifest, sources.folder
+        is_watcher = may_watch(manifest, sources.phases, sources.address(), transport.passes)
+        await serve_names(transport, folder, is_watcher)
+        if not sources.is_server:
+            return
+        await texts.serve(transport, is_watcher)
+        await serve_disk(transport, folder, round_bytes(manifest), sources.disk_forecast)
+        await serve_prompts(transport, signer, manifest, partial(replace_prompts, folder))
+        is_vouched = await serve_proxy(transport, signer, manifest, is_watcher)
+
+        def may_see_outlook(peer: PeerId) -> bool:
+            return is_watcher(peer) or is_vouched(peer) or peer == manifest.owner
+
+        if self._is_host:
+            await serve_outlook(transport, lambda: self._outlook, may_see_outlook)
+        if has_monitor:  # Only a monitor that runs keeps its history up to date.
+            await serve_last_vote(transport, partial(was_diverged, folder), is_watcher)
+
+    async def _ask_servers(self, sources: Sources, poller: Poller, texts: PageTexts) -> None:
+        """Keep up to date what the page shows of the archive, the servers' texts and disks, and proven lies."""
+        transport, folder = sources.transport, sources.folder
+        lies_by_server: dict[PeerId, list[LieRow]] = {}
+        while True:
+            servers = sources.current_address().peer_ids
+            self._restorable = [] if sources.restorable is None else await sources.restorable()
+            await texts.fetch(transport, servers if sources.is_server else ())
+
+            disk_warnings = await full_disks(transport, servers)
+            if sources.is_server:
+                forecast = sources.disk_forecast()
+                warning = own_disk_warning(sources.signer.peer_id, folder, round_bytes(poller.manifest), forecast)
+                if warning is not None:
+                    disk_warnings.append(warning)
+            self._full_disks = disk_warnings
+
+            if not self._is_host:
+                self._outlook = await ask_outlook(transport, servers)
+            if sources.is_server:
+                delegation = await transport.offload_writing(sources.permission)
+                self._expiries = [*filter(None, [delegation]), *_ticket_expiries(transport.admission, texts.shown)]
+
+            lies_by_server |= await lies_by_peer(transport, servers)
+            own_lies = await transport.offload_writing(read_lies, folder)
+            reported_lies = [lie for lies in lies_by_server.values() for lie in lies]
+            self._lies = earliest([*own_lies, *reported_lies])
+            await asyncio.sleep(LIES_EVERY)
+
+    def _pass_on(self, sources: Sources, poller: Poller, texts: PageTexts, update: Update) -> None:
+        """Add what this peer knows to an update of the poller's, and send it to the monitor process."""
+        update.run = _describe(sources, poller.manifest, texts.shown)
+        update.lies = self._lies
+        update.restorable = self._restorable
+        update.full_disks = self._full_disks
+        update.expiries = self._expiries
+        update.address = str(sources.current_address())
+        newest = Phase.first_of(sources.manifest) if sources.phases is None else sources.phases.newest
+        update.audits = audits_of(sources.audit_book, newest, seats=sources.seats())
+        if self._is_host:
+            date = read_date(sources.folder)
+            update.timetable = timetable_of(date, newest, sources.signer.peer_id, sources.transport.wall())
+        else:
+            update.outlook = self._outlook
+        update.anchor = self._anchored_step(poller.manifest)
+        if (relay := self._latest.get(("relay", 0))) is not None:
+            update.relay = msgspec.convert(relay, RelayRow)
+        self._send(update)
 
     def _anchored_step(self, manifest: Manifest) -> int | None:
         anchors = [self._latest.get(("anchor", chain.index), {}) for chain in manifest.chains]
@@ -344,6 +298,22 @@ class Watch:
         finally:
             self._outlook = None
             await process.close()
+
+
+def _describe(sources: Sources, manifest: Manifest, recruiting: Recruiting) -> RunInfo:
+    """Return :func:`describe_run` for the settings in force, with what only this peer knows."""
+    admission, address = sources.transport.admission, sources.current_address()
+    join_address, invitation_state = _with_invitation(address, recruiting, admission)
+    info = describe_run(manifest, join_address.with_secret(), sources.is_data_shared, recruiting, invitation_state)
+    return msgspec.structs.replace(
+        info,
+        address=published_address(info, address, is_server=sources.is_server),
+        listener=listener_of(sources.folder) if sources.is_server else None,
+        is_shut_out=admission.is_shut_out,
+        has_changed_data=sources.has_changed_data(),
+        epoch_tokens=read_epoch(sources.folder, manifest),
+        epoch_limit=read_epoch_limit(sources.folder, manifest),
+    )
 
 
 def _ticket_expiries(admission: Admission, recruiting: Recruiting) -> list[Expiry]:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -18,11 +16,7 @@ from .run_client import PATIENCE, RunClient
 async def fetch_book(client: RunClient, phase: Phase, servers: Sequence[PeerId]) -> AuditBook | None:
     """Return the auditor's records, or None if no server answers."""
     book = AuditBook()
-    has_answer = False
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(PATIENCE):
-            has_answer = await fetch_audits(client.transport, book, phase, client.signer, servers)
-    # One server may have answered while another is down.
+    has_answer = await fetch_audits(client.transport, book, phase, client.signer, servers, timeout=PATIENCE)
     return book if has_answer or book.serial_of(auditor_of(phase)) else None
 
 

@@ -16,10 +16,10 @@ import msgspec
 from atoll.monitoring.audits import Audits, audits_of
 from atoll.monitoring.recruiting import unit_of
 from atoll.monitoring.view.model import LIVE
-from atoll.protocol.audit.book import AuditBook, auditor_of
+from atoll.protocol.audit.book import auditor_of
 from atoll.protocol.base.errors import NetworkError, PeerMisbehaved, TransportError
 from atoll.protocol.base.printable import printable
-from atoll.protocol.membership.admission import open_admission, refusal_of
+from atoll.protocol.membership.admission import refusal_of
 from atoll.protocol.membership.clock_skew import ClockWatch
 from atoll.protocol.membership.names import fetch_names
 from atoll.protocol.membership.server_disks import full_disks
@@ -38,6 +38,7 @@ from .snapshot import OVERDUE, TRAINERS, Snapshot, with_stages
 
 if TYPE_CHECKING:
     from atoll.monitoring.follower import Follower
+    from atoll.protocol.joining.joined_run import JoinedRun
     from atoll.protocol.libp2p.transport import HivemindTransport
     from atoll.protocol.phases.log import PhaseLog
     from atoll.protocol.rules.manifest import Manifest
@@ -100,7 +101,7 @@ class RunClient:
         self._told = False
         """Whether the user has been warned that the manifest is unavailable."""
         self._log: PhaseLog | None = None
-        self._audit_book = AuditBook()
+        self._run: JoinedRun | None = None
         self._has_audits = False
         """Whether a server has sent the auditor's records."""
         self._follower: Follower | None = None
@@ -169,9 +170,10 @@ class RunClient:
             NetworkError: No peer sent the manifest, or none has ever told whether the run was changed.
         """
         from atoll.protocol.phases.gossip import fetch_phases
-        from atoll.protocol.phases.log import PhaseLog
 
-        log = self._log or PhaseLog(await self.manifest(timeout, records), self._signer)
+        await self.manifest(timeout, records)
+        run = self._joined()
+        log = run.phases
         others = [*(PeerId(record.peer) for record in records if record.reachable), *self._transport.contacts()]
         others = [peer for peer in dict.fromkeys(others) if peer not in self._address.peer_ids]
         peers = [*self._address.peer_ids, *self._transport.random.sample(others, min(ASKED, len(others)))]
@@ -180,29 +182,27 @@ class RunClient:
             raise NetworkError("no peer told whether the run has been changed; check that the bootstrap peer is up")
         self._log = log
         if auditor_of(log.newest):
-            await self._fetch_audits(log.newest, min(timeout, PATIENCE))
+            # A server also answers a peer that it does not admit, but without the records.
+            is_listed = run.admits(self._transport.peer_id) or self._transport.peer_id == log.first.owner
+            may_read = is_listed and (self._has_ticket or not log.first.access.has_tickets)
+            self._has_audits |= await run.audits.refresh(min(timeout, PATIENCE)) and may_read
         return log
 
-    async def _fetch_audits(self, phase: Phase, timeout: float) -> None:
-        from atoll.protocol.audit.keeper import dismiss_removed, fetch_audits
+    def _joined(self) -> JoinedRun:
+        """Return the run as a guest has it, once :meth:`manifest` has returned. A command serves nothing."""
+        from atoll.protocol.joining.joined_run import JoinedRun
+        from atoll.protocol.phases.log import PhaseLog
 
-        transport = self._transport
-        # A server also answers a peer that it does not admit, but without the records.
-        is_listed = phase.manifest.admits(transport.peer_id, transport.passes) or transport.peer_id == phase.first.owner
-        may_read = is_listed and (self._has_ticket or not phase.manifest.access.has_tickets)
-
-        async def ask(server: PeerId) -> None:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(timeout):
-                    has_answered = await fetch_audits(transport, self._audit_book, phase, self._signer, [server])
-                    self._has_audits |= has_answered and may_read
-
-        await asyncio.gather(*map(ask, self.bootstrap))
-        dismiss_removed(transport, self._audit_book, phase)
+        if self._run is None:
+            assert self._manifest is not None
+            log = self._log or PhaseLog(self._manifest, self._signer)
+            self._run = JoinedRun(self._transport, self._signer, log, "guest", self._address.peer_ids)
+            log.may_send_ending = lambda peer: True  # The nodes may be all that is left of a finished run.
+        return self._run
 
     def audits(self, phase: Phase) -> Audits:
         """Return what the records that :meth:`phases` has fetched say in the run's newest phase."""
-        return audits_of(self._audit_book, phase, is_known=self._has_audits or not auditor_of(phase))
+        return audits_of(self._joined().audits.book, phase, is_known=self._has_audits or not auditor_of(phase))
 
     @classmethod
     async def open(
@@ -262,6 +262,8 @@ class RunClient:
 
     async def show_ticket(self, owner: Signer | None, timeout: float) -> None:
         """Become a guest if the run has tickets. The owner signs a ticket that lasts as long as this process."""
+        from atoll.protocol.joining.joined_run import Application
+
         manifest, address = await self.manifest(timeout), self._address
         invitation = address.invitation
         if owner is not None:
@@ -271,9 +273,7 @@ class RunClient:
         if manifest.access.has_tickets:
             with contextlib.suppress(NetworkError):  # The phases say which bootstrap peers check tickets.
                 await self.phases(timeout)
-        await open_admission(
-            self._transport, self._signer, manifest, "guest", address.peer_ids, invitation=invitation, timeout=timeout
-        )
+        await self._joined().show_ticket(Application(invitation, timeout))
         self._has_ticket = True
 
     async def read(self, timeout: float) -> Snapshot:

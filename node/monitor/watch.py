@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from atoll.monitoring.options import WatchOptions
 from atoll.monitoring.service import Watch, may_watch
+from atoll.monitoring.sources import Sources
 from atoll.protocol.base.shutdown import ending
 from atoll.protocol.watch.feed import Feed
 from atoll.protocol.wire.address import RunAddress
@@ -35,7 +36,9 @@ class OpenSession(Protocol):
     transport: HivemindTransport
     store: Store
     log: EventLog
-    audits: AuditKeeper | None
+
+    @property
+    def audits(self) -> AuditKeeper | None: ...
 
 
 class NodeWatch(Watch):
@@ -102,11 +105,12 @@ class NodeWatch(Watch):
             if self._resources is not None:
                 feed.on_event(self._resources)
             await feed.start()
-            async with self.running(
-                session.transport, session.signer, manifest, session.folder, session.log.write, str(run), feed=feed,
-                is_data_shared=self._is_data_shared, phases=phases,
-                audit_book=None if session.audits is None else session.audits.book,
-            ):  # fmt: skip
+            sources = Sources(session.transport, session.signer, manifest, session.folder, lambda: run, phases)
+            sources.feed = feed
+            sources.is_data_shared = self._is_data_shared
+            if session.audits is not None:
+                sources.audit_book = session.audits.book
+            async with self.watching(sources, session.log.write):
                 await work
                 if ending().signal is None:
                     await feed.drain(DRAIN)

@@ -57,8 +57,9 @@ from .checks.preflight import has_to_compile, prepare
 from .contributors import names_of
 from .names import public_name
 from .peer_runner import run_peer, saving_every
-from .session import Session, log_exit, open_chains, open_session, started, telling_failure
+from .session import Session, log_exit, open_chains, started, telling_failure
 from .session_phases import export_base, final_state, follow
+from .session_start import SessionOptions, start_session
 
 POLL = 0.2
 """Seconds between two checks of the parent process and of the other peers."""
@@ -103,11 +104,12 @@ class LoopPeer:
             request = await self._requests.get()
             assert isinstance(request, Open)
             watch = NodeWatch(WatchOptions(), self._on_event, is_data_shared=True)
-            async with watch, open_session(
-                address=request.address, state=Path(request.state), prefix="", listen=request.listen,
-                announce=request.announce, client_mode=request.client, seed=request.seed, timeout=request.timeout,
-                data=None, echo=watch.on_event, needs_data=False, name=request.name, upnp=request.upnp,
-            ) as session:  # fmt: skip
+            options = SessionOptions(
+                address=request.address, state=Path(request.state), listen=request.listen, announce=request.announce,
+                client_mode=request.client, seed=request.seed, timeout=request.timeout, echo=watch.on_event,
+                needs_data=False, name=request.name, upnp=request.upnp,
+            )  # fmt: skip
+            async with watch, start_session(options) as session:
                 with telling_failure(session.log):
                     work = self._take_part(session, request, tasks)
                     await watch.during(

@@ -39,8 +39,9 @@ from .contributors import whole_checkpoint
 from .fetching.model_download import fetch_model
 from .model_follower import base_model
 from .peer_runner import build_peer, run_together
-from .session import Session, open_chains, open_session
+from .session import Session, open_chains
 from .session_phases import follow
+from .session_start import SessionOptions, start_session
 
 LISTEN = ("/ip4/127.0.0.1/tcp/0",)
 """The peer only dials out, but libp2p has to listen somewhere."""
@@ -108,10 +109,11 @@ async def download_weights(
             progressed_at = time.monotonic()
         on_event(event)
 
-    async with open_session(
-        address=address, state=state, prefix="export-", listen=LISTEN, announce=(), client_mode=True, seed=None,
-        timeout=timeout, data=None, echo=echo, needs_data=False, role="guest", is_observer=True,
-    ) as session:  # fmt: skip
+    options = SessionOptions(
+        address=address, state=state, prefix="export-", listen=LISTEN, client_mode=True, timeout=timeout, echo=echo,
+        needs_data=False, role="guest", is_observer=True,
+    )  # fmt: skip
+    async with start_session(options) as session:
         await aside(partial(prepare, session.folder, session.manifest.state.parameters))
         bootstrap = RunAddress.parse(address).peer_ids
         progressed_at = time.monotonic()

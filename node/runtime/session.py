@@ -1,10 +1,9 @@
-"""The setup that nodes and observers share: state folder, identity, network, manifest and store."""
+"""The session of a node or an observer: its state folder, identity, network, manifest and store."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib
 import math
 import os
 import shlex
@@ -12,55 +11,39 @@ import weakref
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 import atoll
 from atoll.node.data.pinning import Paths, absolute, as_list, join_paths
-from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, DataConfig, InnerConfig, read_model_table, to_toml
 from atoll.node.models.files import served_digests, stored
-from atoll.node.models.module_config import require_known_model
 from atoll.node.monitor.console import ConsoleEcho, human_bytes
-from atoll.node.monitor.join_diagnostics import tell_reasons
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import (
     AtollError,
     DataError,
-    ManifestError,
     NetworkError,
     ResourceError,
     RunOver,
-    StateError,
     UsageError,
 )
-from atoll.protocol.base.event_log import EVENT_FILE, EventLog
+from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.base.failed_imports import explain_failed_import
 from atoll.protocol.base.filesystem import set_aside
-from atoll.protocol.base.host_limits import available_memory
 from atoll.protocol.base.rates import UNCAPPED, Caps
-from atoll.protocol.base.shutdown import aside, ending
-from atoll.protocol.base.state_folder import StateFolder, default_state
-from atoll.protocol.libp2p.nat.forwarding import Forwarding, peer_ports
-from atoll.protocol.libp2p.peers.peer_cache import PeerBook
-from atoll.protocol.libp2p.peers.tcp_probe import naming_dropped_packets
-from atoll.protocol.membership.admission import Role, open_admission
+from atoll.protocol.base.shutdown import ending
+from atoll.protocol.base.state_folder import StateFolder
+from atoll.protocol.membership.admission import Role
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase, check_not_banned
-from atoll.protocol.sync.client import wait_for_manifest
 from atoll.protocol.sync.files import FileServer
-from atoll.protocol.sync.server import serve_manifest
 from atoll.protocol.wire.address import RunAddress
-from atoll.protocol.wire.box import remember_box
-from atoll.protocol.wire.identity import Ed25519Signer, open_identity
+from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.passes import Passes
 from atoll.protocol.wire.peer_records import published_name
-from atoll.protocol.wire.ticket import is_public
 
 from .fetching.model_download import fetch_model
-from .names import public_name
-from .server_moves import recall
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -70,12 +53,12 @@ if TYPE_CHECKING:
     from atoll.protocol.base.vectors import Floats
     from atoll.protocol.diloco.global_state import GlobalState
     from atoll.protocol.engine.peer import Peer
+    from atoll.protocol.joining.joined_run import JoinedRun
     from atoll.protocol.libp2p.transport import HivemindTransport
     from atoll.protocol.phases.follower import PhaseFollower
     from atoll.protocol.phases.log import PhaseLog
     from atoll.protocol.pipeline.network import StageNetwork
     from atoll.protocol.storage.store import Store
-    from atoll.protocol.watch.proof_keeper import ProofKeeper
     from atoll.protocol.wire.cursor import Cursor
     from atoll.protocol.wire.transport import PeerId
 
@@ -83,8 +66,6 @@ if TYPE_CHECKING:
 
 IDENTITY_FILE = "identity.key"
 MANIFEST_FILE = "manifest.toml"
-NEWS_WITHIN = 5.0
-"""The seconds for which a starting peer waits for a server before it goes on with the changes that it knows."""
 
 
 @dataclass
@@ -104,7 +85,7 @@ class Steering:
 
 @dataclass
 class Session:
-    """An open state folder and the services that a peer needs. :func:`open_session` creates it.
+    """An open state folder and the services that a peer needs. :mod:`.session_start` creates it.
 
     :func:`open_chain` narrows it to one chain, whose run id, manifest, model, transport and store it then holds.
     :func:`.following.follow` gives it the manifest, data and store of each phase in turn.
@@ -139,10 +120,8 @@ class Session:
 
     state: StateFolder | None = None
     """The locked folder, which restores files that disappear."""
-    proofs: ProofKeeper | None = None
-    """Stores the proofs of lies that this session's peers find, and exchanges news of liars with bootstrap peers."""
-    audits: AuditKeeper | None = None
-    """Keeps the auditor's records, and shuts out the members that were removed."""
+    run: JoinedRun | None = None
+    """Only a session that was put together by hand has none."""
     auditing: Callable[[Peer], contextlib.AbstractAsyncContextManager[None]] | None = None
     """Wraps a peer's run, and audits the members meanwhile if the phase names this peer."""
     follows_page: bool = False
@@ -158,6 +137,11 @@ class Session:
         cursor: int | Cursor = replica.position.cursor
         # Adjacent leases continue from one number, whatever else the cursor records.
         return cursor if isinstance(cursor, int) or cursor.unleased else cursor.leased
+
+    @property
+    def audits(self) -> AuditKeeper | None:
+        """Keeps the auditor's records, and shuts out the members that were removed."""
+        return None if self.run is None else self.run.audits
 
     @property
     def phase(self) -> Phase:
@@ -183,10 +167,8 @@ class Session:
         """Wrap ``peer.run()``. When the phase ends, the peer leaves and this raises ``Superseded``."""
         self._peer = weakref.ref(peer)  # A peer that has ended must not keep its copy of the model.
         async with contextlib.AsyncExitStack() as stack:
-            if self.proofs is not None:
-                await stack.enter_async_context(self.proofs.attending(peer))
-            if self.audits is not None:
-                await stack.enter_async_context(self.audits.attending(peer))
+            if self.run is not None:
+                await stack.enter_async_context(self.run.attending(peer))
             if self.auditing is not None:
                 await stack.enter_async_context(self.auditing(peer))
             if self.steering is not None:
@@ -198,156 +180,21 @@ class Session:
         self.log.write(event, **self.manifest.event_fields | fields)
 
 
-@asynccontextmanager
-async def open_session(
+def open_session(
     *, address: str, state: Path | None, prefix: str, listen: tuple[str, ...], announce: tuple[str, ...],
     client_mode: bool, seed: int | None, timeout: float, data: Paths | None,
     echo: Callable[[dict[str, Any]], None] | None, needs_data: bool = True, val_data: Paths | None = None,
-    check: HostCheck | None = None, role: Role = "member", caps: Caps = UNCAPPED, name: str | None = "",
-    box_pass: bytes = b"", defers_model: bool = False, is_observer: bool = False, upnp: bool = False,
-    check_stranger: Callable[[Manifest, Path], Awaitable[None]] | None = None, awaits_extension: bool = False,
-    why_resting: Callable[[Manifest, Path], str] = lambda manifest, folder: "",
-) -> AsyncIterator[Session]:  # fmt: skip
-    """Lock the folder, join the network, fetch the manifest and the model, and open the store.
+    check: HostCheck | None = None, role: Role = "member", caps: Caps = UNCAPPED, **more: Any,
+) -> contextlib.AbstractAsyncContextManager[Session]:  # fmt: skip
+    """The released form of :func:`.session_start.start_session`, which takes its options as keywords."""
+    from .session_start import SessionOptions, start_session
 
-    If a step fails, its error is raised and the existing contents of the folder stay intact. ``check`` compares the
-    machine with the run's needs before the model's weights are downloaded. In a run with tickets, ``role``
-    says whether this peer takes one of its ticket's badges. ``name`` is shown while the run is paused, and None derives
-    it from the peer id. With a ``box_pass``, the peer joins on the strength of its box. ``is_observer`` keeps the peer
-    from counting as a node while the run is paused. With ``upnp``, the router is asked to forward the peer's port.
-    Before a stranger first asks for a seat, ``check_stranger`` gets the newest manifest and the state folder.
-    ``awaits_extension`` keeps it in line when the run has finished, which otherwise raises :class:`RunOver`.
-    It stays out of the line while ``why_resting`` returns a reason.
-
-    In a steerable run, the session has the newest manifest that its peers know. With a ``check`` or
-    ``defers_model``, its model is fetched only by :func:`open_chain`.
-    """
-    run = RunAddress.parse(address)
-    folder = state if state is not None else default_state(run.run_id, prefix)
-    async with contextlib.AsyncExitStack() as stack:
-        locked = stack.enter_context(StateFolder(folder))
-        signer, warning = open_identity(folder / IDENTITY_FILE)
-        signer.box_pass = box_pass
-        log = EventLog(folder / EVENT_FILE, signer.peer_id, echo=echo)
-        stack.callback(log.close)
-        if warning is not None:
-            log.write("warning", message=warning)
-        await stack.enter_async_context(locked.mending(lambda message: log.write("warning", message=message)))
-        log.write("looking", run=run.run_id, at=list(run.peers))
-        with telling_failure(log):
-            # The import takes seconds, so it runs in a thread to keep Ctrl-C responsive.
-            await aside(partial(importlib.import_module, "atoll.protocol.libp2p.transport"))
-            from atoll.protocol.audit.keeper import AuditKeeper
-            from atoll.protocol.libp2p.transport import HivemindTransport
-            from atoll.protocol.phases.disks import FolderDisks
-            from atoll.protocol.phases.follower import PhaseFollower
-            from atoll.protocol.phases.gossip import PhaseGossip, fetch_phases
-            from atoll.protocol.phases.log import PhaseLog
-            from atoll.protocol.watch.credit_keeper import CreditKeeper
-            from atoll.protocol.watch.proof_keeper import ProofKeeper
-            from atoll.protocol.wire.peer_records import RecordGate
-
-            manifest = kept = _kept_manifest(folder, run.run_id)
-            admitted: list[PhaseLog] = [PhaseLog(manifest, signer)] if manifest is not None else []
-            # A banned node still publishes its farewell, which its own gate must not report as invalid.
-            gate = RecordGate(run.run_id, signer)
-            gate.admits = lambda peer: not admitted or admitted[0].admits(peer, gate.passes) or peer == signer.peer_id
-            remember_box(gate.passes, run.run_id, signer.peer_id, box_pass, lambda box: True)
-            # The folders of a box's further nodes are inside that of its first.
-            moves = recall(run, [folder, folder.parent] if box_pass else [folder])
-            often, known = PeerBook(folder).seeds()
-            transport = await HivemindTransport.create(
-                identity_path=folder / IDENTITY_FILE, run_id=run.run_id, listen=list(listen),
-                announce=list(announce) or None, seeds=[*run.peers, *often], known=known, validator=gate,
-                client_mode=client_mode, seed=seed, threads=2, require_seed=False, caps=caps,
-                reserves_relays=not announce,
-            )  # fmt: skip
-            stack.push_async_callback(transport.close)
-            if upnp:  # The reachability check then finds the open port and the outside address.
-                forwarding = Forwarding(peer_ports(transport.bound(), announce), transport.peer_id)
-                await stack.enter_async_context(forwarding.kept(partial(_warn_of_router, log)))
-            # With a saved manifest the node starts without the network, so this task may outlive the setup.
-            looking = asyncio.create_task(
-                tell_reasons(transport, lambda reasons: log.write("unreached", reasons=dict(reasons)))
-            )
-            stack.callback(looking.cancel)
-            if moves is not None:
-                following = moves.follow(transport, lambda message: log.write("warning", message=message))
-                stack.callback(asyncio.create_task(following).cancel)
-            if manifest is None:
-                await transport.wait_joined(timeout)
-                async with naming_dropped_packets(run.peers):
-                    manifest = await wait_for_manifest(transport, run, timeout)
-                admitted.append(PhaseLog(manifest, signer))
-            first, phases, disks = manifest, admitted[0], FolderDisks(folder)
-            transport.add_runs(chain.run_id for chain in first.chains)
-            model = read_model_table(first.model)
-            local_data = partial(data_in_phase, data=data, val_data=val_data) if needs_data else None
-            if local_data is not None:
-                require_known_model(first.model)
-                if not first.access.steerable or DataConfig.from_table(first.data).source == "private":
-                    local_data(first)  # Fail before taking a ticket's badge, where no later phase can help.
-            if first.access.steerable:
-                with contextlib.suppress(OSError):
-                    phases = admitted[0] = PhaseLog.read(folder, first, signer)
-                servers = phases.newest.address(run).peer_ids
-                if kept is not None:
-                    # The saved changes may end with a lifted ban, and a server can be asked only once it is dialled.
-                    await fetch_phases(transport, phases, ())  # This dials the servers that the owner has added.
-                    await transport.first_answers(servers, NEWS_WITHIN)
-                if first.access.has_tickets:
-                    await fetch_phases(transport, phases, servers, NEWS_WITHIN)
-            is_stranger = run.invitation is not None and is_public(run.invitation.ticket, run.run_id)
-            may_train = phases.newest.error is None and phases.newest.state != "stopped"
-            if check_stranger is not None and is_stranger and may_train and kept is None:
-                await check_stranger(phases.newest.manifest, folder)
-            admitted_as: Role = "observer" if is_observer and role == "member" else role
-            await open_admission(
-                transport, signer, first, admitted_as, run.peer_ids, invitation=run.invitation, folder=folder,
-                events=log.write, timeout=timeout, awaits_extension=awaits_extension,
-                why_resting=partial(why_resting, phases.newest.manifest, folder),
-            )  # fmt: skip
-            gossip = PhaseGossip(transport, phases, disks, bootstrap=run.peer_ids, events=log.write)
-            await stack.enter_async_context(gossip)
-            await gossip.refresh()
-            if phases.newest.error is not None:
-                raise phases.newest.error
-            manifest = phases.newest.manifest
-            check_admitted(manifest, signer.peer_id, folder, transport.passes)
-            audits = await stack.enter_async_context(AuditKeeper(gossip, signer, disks))
-            if not manifest.phase or manifest.round.helpers:  # A later phase that takes no helpers is waited out.
-                check_helping(manifest, caps, free=available_memory())
-            source = DataConfig.from_table(manifest.data) if local_data is None else local_data(manifest)
-            await serve_manifest(transport, to_toml(first).encode())
-            store = open_store(stack, folder, first if first.stage_manifests else manifest, log)
-            # Save the manifest only now, because opening the store rejects the folder of another run.
-            if kept is None:
-                keep_manifest(folder, first, log)
-            files = FileServer(transport, partial(phases.admits, passes=transport.passes))
-            await files.start()
-            await stack.enter_async_context(CreditKeeper(gossip, signer, folder))
-            inner = InnerConfig.from_table(manifest.inner)
-            session = Session(folder, run.run_id, manifest, model, source, inner, signer, transport, store, log, files)
-            session.state, session.role = locked, role
-            session.audits = audits
-            session.follows_page = moves is not None
-            session.proofs = await stack.enter_async_context(ProofKeeper(gossip, signer, folder))
-            if first.access.steerable:
-                follower = PhaseFollower(
-                    gossip, signer, disks, initial=lambda chain: spec_of(read_model_table(chain.model)).initial(),
-                    name=public_name(signer.peer_id) if name is None else name, version=atoll.__version__,
-                    is_observer=is_observer,
-                )  # fmt: skip
-                session.steering = Steering(follower, transport, local_data)
-            if manifest.stage_manifests:  # A peer may need only a part of the model, which open_chain fetches.
-                session.store = open_store(stack, folder, manifest.chains[0], log)
-            elif session.steering is None or (check is None and not defers_model):
-                await fetch_model_files(session, run.peer_ids, timeout, check)
-        yield session
-
-
-def _warn_of_router(log: EventLog, cause: str) -> None:
-    log.write("warning", message=f"--upnp: {cause}. Until then, other peers connect through the run's relay, if any")
+    options = SessionOptions(
+        address=address, state=state, prefix=prefix, listen=listen, announce=announce, client_mode=client_mode,
+        seed=seed, timeout=timeout, data=data, echo=echo, needs_data=needs_data, val_data=val_data, check=check,
+        role=role, caps=caps, **more,
+    )  # fmt: skip
+    return start_session(options)
 
 
 def check_helping(manifest: Manifest, caps: Caps, free: float = math.inf) -> None:
@@ -524,25 +371,6 @@ def data_in_phase(manifest: Manifest, data: Paths | None, val_data: Paths | None
         with contextlib.suppress(UsageError):
             return data_of(manifest, *paths, may_download=True)
     return data_of(manifest, None, may_download=True)
-
-
-def _kept_manifest(folder: Path, run_id: bytes) -> Manifest | None:
-    """Return the manifest that a previous start saved, if it is valid and belongs to this run.
-
-    Raises:
-        StateError: The folder belongs to another steerable run, whose first store may be gone.
-    """
-    try:
-        manifest = Manifest.load(folder / MANIFEST_FILE)
-        manifest.check_signature()
-    except ManifestError:
-        return None
-    if manifest.run_id != run_id and manifest.access.steerable:
-        raise StateError(
-            f"{folder} belongs to another run ({manifest.name}, {manifest.run_id.hex()[:12]}…); choose another folder "
-            "with --state"
-        )
-    return manifest if manifest.run_id == run_id else None
 
 
 def keep_manifest(folder: Path, manifest: Manifest, log: EventLog) -> None:

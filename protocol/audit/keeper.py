@@ -62,8 +62,15 @@ async def fetch_audits(
     verifier: Signer,
     servers: Sequence[PeerId],
     on_waiting: Callable[[int], None] = lambda count: None,
+    timeout: float | None = None,
 ) -> bool:
-    """Exchange records with the bootstrap peers, and return whether any of them has answered."""
+    """Exchange records with the bootstrap peers, and return whether any has answered within ``timeout`` seconds."""
+
+    async def exchange_in_time(server: PeerId) -> bool:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                return await exchange(server)
+        return False
 
     async def exchange(server: PeerId) -> bool:
         auditor = auditor_of(phase)
@@ -82,7 +89,7 @@ async def fetch_audits(
 
     if not auditor_of(phase):
         return True
-    return any(await asyncio.gather(*map(exchange, servers)))
+    return any(await asyncio.gather(*map(exchange_in_time, servers)))
 
 
 def dismiss_removed(transport: Transport, book: AuditBook, phase: Phase) -> None:
@@ -149,10 +156,7 @@ class AuditKeeper:
             await serve_requests(
                 self._transport, PROTOCOL, Update, self._reply, admits=anybody, limit=LIMIT, timeout=PATIENCE
             )
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._log.newest.manifest.round.silence):  # A run can go on without a server.
-                await self._exchange()
-        await self._act()
+        await self.refresh(self._log.newest.manifest.round.silence)  # A run can go on without a server.
         if self._signer.peer_id in self._transport.admission.dismissed:
             self._transport.admission.check()
         self._tasks.spawn(self._follow(), name="audits")
@@ -203,8 +207,7 @@ class AuditKeeper:
         while True:
             await self._news.wait(ASK_EVERY)
             self._news.clear()
-            await self._exchange()
-            await self._act()
+            await self.refresh()
             await asyncio.sleep(PAUSE)
 
     async def _follow_phases(self) -> None:
@@ -215,15 +218,20 @@ class AuditKeeper:
             await self._act()
             self._news.set()
 
-    async def _exchange(self) -> None:
+    async def refresh(self, timeout: float | None = None) -> bool:
+        """Exchange records with the servers, act on them, and return whether any server has answered in time."""
         phase = self._log.newest
         counts = [0]
         servers = self.gossip.bootstrap
-        has_answer = await fetch_audits(self._transport, self.book, phase, self._signer, servers, counts.append)
+        has_answer = await fetch_audits(
+            self._transport, self.book, phase, self._signer, servers, counts.append, timeout
+        )
         if not self._is_bootstrap:
             self.waiting = max(counts)
         if has_answer and phase is self._log.newest:
             self.has_asked = True
+        await self._act()
+        return has_answer
 
     async def _reply(self, peer: PeerId, request: Update) -> bytes:
         phase = self._log.newest

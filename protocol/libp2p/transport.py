@@ -519,7 +519,6 @@ class HivemindTransport(Transport):
             ) from None
 
     async def first_answers(self, peers: Collection[PeerId], timeout: float) -> dict[PeerId, str]:
-        """Wait until these bootstrap peers have been tried once, and return their part of :meth:`unreached`."""
         deadline = self.now() + timeout
         for item in list(self._discovery.seeds):
             if item.peer in peers:
@@ -540,7 +539,6 @@ class HivemindTransport(Transport):
         return {item.peer: "reached" for item in self._discovery.seeds} | self.unreached()
 
     def unreached(self) -> dict[PeerId, str]:
-        """Map each bootstrap peer that has not answered to its addresses and the reason why they failed."""
         return {
             item.peer: item.reason or f"{', '.join(item.addresses)}: no answer yet"
             for item in self._discovery.seeds
@@ -576,7 +574,6 @@ class HivemindTransport(Transport):
         return self._dht.joined.is_set()
 
     def neighbours(self) -> list[PeerId]:
-        """Return the peers in the DHT node's routing table."""
         return self._dht.neighbours()
 
     @property

@@ -600,6 +600,7 @@ async def open_admission(
     *,
     invitation: Invitation | None = None,
     folder: Path | None = None,
+    file: TicketFile | None = None,
     events: Events = lambda event, /, **fields: None,
     timeout: float = 60.0,
     awaits_extension: bool = False,
@@ -618,6 +619,7 @@ async def open_admission(
         bootstrap_peers: The bootstrap peers in the run address, or the ones that a bootstrap peer was given.
         invitation: The ticket to join with. A member needs none if its badge is stored in ``folder``.
         folder: The state folder, or None to store nothing.
+        file: Stores the badge and the entries in place of ``folder``.
         events: Receives warnings and refusals.
         timeout: Seconds to wait for a bootstrap peer.
         awaits_extension: Whether a stranger stays in line when the run has finished.
@@ -631,7 +633,7 @@ async def open_admission(
     if not manifest.access.has_tickets:
         transport.admission = Admission(partial(manifest.admits, passes=transport.passes), bootstrap_peers)
     else:
-        file = TicketFile(folder, manifest.first.run_id)
+        file = file or TicketFile(folder, manifest.first.run_id)
         admission = TicketAdmission(transport, signer, manifest, bootstrap_peers, file, events)
         admission.awaits_extension = awaits_extension
         admission.why_resting = why_resting

@@ -8,6 +8,7 @@ from abc import ABC, abstractmethod
 from pathlib import Path, PurePosixPath
 
 from atoll.protocol.base.disk import Disk, FolderDisk
+from atoll.protocol.membership.ticket_file import TicketFile
 from atoll.protocol.rules.manifest import Manifest
 
 
@@ -18,6 +19,12 @@ def store_folder(chain: Manifest) -> str:
 
 class Disks(ABC):
     """The subfolders of a state folder, by relative path."""
+
+    path: Path | None = None
+    """The state folder, unless it is simulated."""
+
+    def ticket_file(self, run_id: bytes) -> TicketFile:
+        return TicketFile(self.path, run_id)
 
     @abstractmethod
     def open(self, name: str) -> Disk:
@@ -36,7 +43,7 @@ class FolderDisks(Disks):
     """The subfolders of ``path``."""
 
     def __init__(self, path: Path) -> None:
-        self._path = path
+        self.path = self._path = path
 
     def open(self, name: str) -> Disk:
         return FolderDisk(self._path / name)

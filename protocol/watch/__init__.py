@@ -2,5 +2,6 @@
 
 Nodes and observers report what they do through :mod:`.feed`. :mod:`atoll.monitoring` collects and shows the reports.
 
-This package may import every other package of ``protocol`` except ``libp2p`` and ``sim``. None of them imports it.
+This package may import every earlier package of ``protocol`` except ``libp2p`` and ``sim``.
+Only ``joining`` imports it.
 """

@@ -11,7 +11,7 @@ import asyncio
 import itertools
 import random
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from enum import Enum
 from functools import cached_property
 from typing import NamedTuple, NewType, ParamSpec, TypeVar
@@ -297,6 +297,18 @@ class Transport(ABC):
     @abstractmethod
     def contacts(self) -> list[PeerId]:
         """Return some peers of the run that can be contacted now, even before any DHT read has succeeded."""
+
+    def neighbours(self) -> list[PeerId]:
+        """Return the peers in the DHT node's routing table."""
+        return self.contacts()
+
+    def unreached(self) -> dict[PeerId, str]:
+        """Map each bootstrap peer that has not answered to its addresses and the reason why they failed."""
+        return {}
+
+    async def first_answers(self, peers: Collection[PeerId], timeout: float) -> dict[PeerId, str]:
+        """Wait until these bootstrap peers have been tried once, and return their part of :meth:`unreached`."""
+        return {}
 
     @abstractmethod
     async def open(self, peer: PeerId, protocol: str, *, timeout: float) -> Stream:

@@ -15,7 +15,11 @@ from operator import attrgetter
 from types import ModuleType
 
 MODULES = {
+    "bootstrap.disk_watch": "bootstrap.duties.disk",
+    "bootstrap.relay": "bootstrap.duties.relay",
     "bootstrap.stages": "bootstrap.chains",
+    "bootstrap.traffic": "bootstrap.duties.traffic",
+    "bootstrap.watch": "bootstrap.duties.page",
     "node.anchor": "node.organiser.anchor",
     "node.anchor_cli": "node.commands.anchor",
     "node.cgroup": "protocol.base.host_limits",
@@ -497,6 +501,13 @@ NAMES: dict[str, dict[str, str]] = {
 """For an old module name, the names that have left it: ``"module"``, or ``"module:NewName"`` after a rename."""
 
 RENAMED: dict[str, dict[str, str]] = {
+    "bootstrap.entry": {
+        **{name: f"bootstrap.ports:{name}" for name in ("PORT_FILE", "PORT_PATIENCE", "PORT_RETRY")},
+        **{name: f"bootstrap.anchors:{name}" for name in ("EXPIRES_IN", "PUBLISH_EVERY")},
+        "ADDRESS_FILE": "bootstrap.own_address:ADDRESS_FILE",
+        "PROGRESS_EVERY": "bootstrap.duties.progress:PROGRESS_EVERY",
+        "Run": "bootstrap.options:Run",
+    },
     "node.islands.trainer.supervisor": {"IN_VAIN": "SKIPS_BEFORE_WARNING"},
     "node.islands.trainer.watchdog": {
         "LOOK": "CHECK_INTERVAL",
@@ -592,6 +603,7 @@ RENAMED: dict[str, dict[str, str]] = {
 """For a current module, its old names: ``"NewName"``, or ``"module:NewName"`` for a value in another module."""
 
 CLASSES = {
+    "monitoring.service": "Watch",
     "node.compare.scheduler": "Scheduler",
     "node.compare.timetable": "Timetable",
     "node.islands.shared_memory": "Counters",

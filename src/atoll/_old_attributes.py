@@ -238,3 +238,19 @@ class Timetable:
         from .node.training.evaluate import Evaluator
 
         return Evaluator(self.model, self.data)
+
+
+class Watch:
+    def running(
+        self: Any, transport: Any, signer: Any, manifest: Any, folder: Any, log: Any, address: str, *,
+        feed: Any = None, is_data_shared: bool = False, own_address: Any = None, **more: Any,
+    ) -> Any:  # fmt: skip
+        from .monitoring.sources import Sources
+        from .protocol.wire.address import RunAddress
+
+        current = own_address or (lambda: RunAddress.parse(address))
+        given = {name: source for name, source in more.items() if source is not None}
+        sources = Sources(
+            transport, signer, manifest, folder, current, feed=feed, is_data_shared=is_data_shared, **given
+        )
+        return self.watching(sources, log)

@@ -13,10 +13,9 @@ import torch
 from blake3 import blake3
 
 from atoll.protocol.audit.auditor import Auditor
-from atoll.protocol.audit.keeper import AuditKeeper
 from atoll.protocol.base.disk import MemoryDisk
 from atoll.protocol.base.errors import Removed
-from atoll.protocol.phases.gossip import PhaseGossip
+from atoll.protocol.joining.joined_run import Application, join_run
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.counting.work import credited
 from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
@@ -25,7 +24,7 @@ from atoll.protocol.wire.messages import hash_of
 from .learning import ForgingIsland, LazyIsland, LearningIsland, ReplayTrainer, ShuffledIsland, Toy
 from .steered import Subfolders
 from .swarm import Swarm
-from .tickets import BOOTSTRAP, OWNER
+from .tickets import BOOTSTRAP, OWNER, MemoryFile
 
 STEP_TIME = 2.0
 """The virtual seconds of a planned step."""
@@ -58,7 +57,7 @@ class AuditedSwarm(Swarm):
         self.ignored |= set(self.conducts)
         self.random = np.random.default_rng(self.seed)
         torch.manual_seed(self.seed)
-        self.keepers, self.auditors = {}, {}
+        self.keepers, self.auditors, self.files = {}, {}, {}
         self.removals = {}
         """The error with which each removed peer has ended."""
         self.audits = []
@@ -74,20 +73,28 @@ class AuditedSwarm(Swarm):
         return super().add(name, peer_id=peer_id(name), **options)
 
     async def serve(self, transport):
-        await self.open_keeper("server", transport, self.server_disk)
-        await asyncio.Event().wait()
+        async with self.joining("server", transport):
+            await asyncio.Event().wait()
 
-    async def admit(self, name, transport):
-        with contextlib.suppress(Removed):  # The peer then ends as soon as it runs.
-            await self.open_keeper(name, transport, self.disks[name])
+    def application_of(self, name):
+        return Application()
 
-    async def open_keeper(self, name, transport, disk):
-        signer, events = FastSigner(transport.peer_id), partial(self._note, name)
-        log = PhaseLog(self.manifest, signer)
-        gossip = await PhaseGossip(transport, log, bootstrap=[BOOTSTRAP.peer_id], events=events).__aenter__()
-        self.keepers[name] = AuditKeeper(gossip, signer, Subfolders(disk), is_bootstrap=name == "server")
-        self.auditors[name] = Auditor(self.keepers[name], self.trainer.open, self._credited)
-        await self.keepers[name].__aenter__()
+    @contextlib.asynccontextmanager
+    async def joining(self, name, transport):
+        role, disk = ("bootstrap", self.server_disk) if name == "server" else ("member", self.disks[name])
+        has_tickets = self.manifest.access.has_tickets
+        signer = BOOTSTRAP if name == "server" and has_tickets else FastSigner(transport.peer_id)
+        log, disks = PhaseLog(self.manifest, signer), Subfolders(disk, self.files.setdefault(name, MemoryFile()))
+        arguments = log, role, [BOOTSTRAP.peer_id], disks, partial(self._note, name), self.application_of(name)
+        async with contextlib.AsyncExitStack() as stack:
+            try:
+                run = await stack.enter_async_context(join_run(transport, signer, *arguments))
+            except Removed as error:
+                self.removals[name] = error
+                await asyncio.Event().wait()
+            self.keepers[name] = run.audits
+            self.auditors[name] = Auditor(run.audits, self.trainer.open, self._credited)
+            yield
 
     def _note(self, name, event, /, **fields):
         self.events.append((self.network.loop.time(), name, event, fields))
@@ -165,7 +172,8 @@ class AuditedSwarm(Swarm):
 
     def records(self):
         """Return the server's records by name."""
-        return {self.name_of(peer): record for peer, record in self.keepers["server"].records().items()}
+        records = self.keepers["server"].records() if "server" in self.keepers else {}
+        return {self.name_of(peer): record for peer, record in records.items()}
 
     def failing(self):
         return {name for name, record in self.records().items() if record.is_named}

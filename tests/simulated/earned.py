@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
 
 from blake3 import blake3
 
 from atoll.protocol.audit.gate import Attendance, Gate
-from atoll.protocol.membership.admission import TicketAdmission
-from atoll.protocol.wire.identity import FastSigner
+from atoll.protocol.joining.joined_run import Application
 from atoll.protocol.wire.ticket import LATEST, Invitation
 
 from .audited import AuditedSwarm, audited
-from .tickets import BOOTSTRAP, OWNER, MemoryFile
+from .tickets import BOOTSTRAP, OWNER
 
 
 def earned(manifest):
@@ -35,7 +33,7 @@ class EarnedSwarm(AuditedSwarm):
 
     def __post_init__(self):
         self.private, self.public = invitations(self.manifest)
-        self.strangers, self.files = set(), {}
+        self.strangers = set()
         super().__post_init__()
 
     def add_stranger(self, name, origin):
@@ -43,15 +41,12 @@ class EarnedSwarm(AuditedSwarm):
         self.network.origins[name] = origin
         return self.add(name)
 
-    def _admission(self, name, transport, signer):
-        file = self.files.setdefault(name, MemoryFile())
-        return TicketAdmission(transport, signer, self.manifest, [BOOTSTRAP.peer_id], file, partial(self._note, name))
+    def application_of(self, name):
+        return Application(self.public if name in self.strangers else self.private)
 
     async def serve(self, transport):
-        admission = self._admission("server", transport, BOOTSTRAP)
-        await admission.join("bootstrap", None, 0.0)
-        await self.open_keeper("server", transport, self.server_disk)
-        await Gate(admission, self.keepers["server"], self._attendance).run()
+        async with self.joining("server", transport):
+            await Gate(transport.admission, self.keepers["server"], self._attendance).run()
 
     async def _attendance(self):
         """Return what an archive would see."""
@@ -59,8 +54,3 @@ class EarnedSwarm(AuditedSwarm):
         nodes = [life.peer.transport.peer_id for life in lives if life.running and life.island is not None]
         commit = self.commits.get(self.best.id)
         return Attendance(nodes, None if commit is None else commit.body)
-
-    async def admit(self, name, transport):
-        invitation = self.public if name in self.strangers else self.private
-        await self._admission(name, transport, FastSigner(transport.peer_id)).join("member", invitation, 60.0)
-        await super().admit(name, transport)

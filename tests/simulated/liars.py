@@ -25,13 +25,13 @@ from blake3 import blake3
 
 from atoll.protocol.averaging.proofs import open_proof
 from atoll.protocol.codecs import kernels
-from atoll.protocol.phases.gossip import PhaseGossip
+from atoll.protocol.joining.joined_run import JoinedRun
+from atoll.protocol.phases.disks import FolderDisks
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.attestation import inputs_digest
 from atoll.protocol.rules.averaged_chunk import pack
 from atoll.protocol.rules.commits import averaged_of, bitmap
 from atoll.protocol.rules.offenders import free_riders, free_riders_in, judged_of, standings
-from atoll.protocol.watch.proof_keeper import ProofKeeper
 from atoll.protocol.wire.control_messages import Doubt
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import hash_of
@@ -136,8 +136,10 @@ class Dishonest(Swarm):
         signer, folder = FastSigner(transport.peer_id), Path(self._folder, name)
         folder.mkdir(exist_ok=True)
         bootstrap = [self.network.hosts["bootstrap"].peer_id]
-        gossip = PhaseGossip(transport, PhaseLog(self.manifest, signer), bootstrap=bootstrap)
-        return ProofKeeper(gossip, signer, folder, is_bootstrap=name == "bootstrap")
+        role = "bootstrap" if name == "bootstrap" else "member"
+        return JoinedRun(
+            transport, signer, PhaseLog(self.manifest, signer), role, bootstrap, FolderDisks(folder)
+        ).proofs
 
     def _share_proofs(self, name, peer):
         """Make ``peer.run`` do what a node's session does."""

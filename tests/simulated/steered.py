@@ -12,9 +12,10 @@ from types import SimpleNamespace
 from atoll.protocol.base.disk import MemoryDisk
 from atoll.protocol.codecs.sparse import KEPT
 from atoll.protocol.engine.peer import Peer
+from atoll.protocol.joining.joined_run import Application, join_run
 from atoll.protocol.phases.disks import Disks, store_folder
 from atoll.protocol.phases.follower import PhaseFollower
-from atoll.protocol.phases.gossip import PhaseGossip, fetch_phases
+from atoll.protocol.phases.gossip import fetch_phases
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.phases.offers import PROMISE
 from atoll.protocol.pipeline.member import LaneMember
@@ -33,7 +34,7 @@ from atoll.protocol.wire.transition import seal
 from . import lanes
 from .accounts import RECOVERS
 from .swarm import Swarm, start_params
-from .tickets import OWNER, TicketSwarm
+from .tickets import BOOTSTRAP, OWNER, TicketSwarm
 
 SIGNER = FastSigner(OWNER.peer_id)
 """Signs as the owner, in the way that simulated peers verify."""
@@ -70,8 +71,11 @@ class Subfolder:
 
 
 class Subfolders(Disks):
-    def __init__(self, disk):
-        self._disk = disk
+    def __init__(self, disk, tickets=None):
+        self._disk, self._tickets = disk, tickets
+
+    def ticket_file(self, run_id):
+        return self._tickets
 
     def open(self, name):
         return Subfolder(self._disk, name)
@@ -89,6 +93,9 @@ class SteeredRun:
 
     A peer named ``archive`` follows all chains without training. ``conditions`` are the arguments of :class:`Swarm`.
     """
+
+    ignores_audits = False
+    """Whether the nodes ignore the auditor's records, so that removed ones train on, as dishonest ones would."""
 
     def __init__(self, manifest, **conditions):
         self.manifest, self.conditions = manifest, conditions | {"log": False}
@@ -148,7 +155,6 @@ class SteeredRun:
     def _start(self, name):
         async def program(transport):
             try:
-                await self.root.admit(name, transport)
                 self.exits[name] = await self._follow(name, transport)
                 await transport.close()
             except Exception as error:
@@ -163,14 +169,23 @@ class SteeredRun:
     def _note(self, name, event, /, **fields):
         self.events.append((self.network.loop.time(), name, event, fields))
 
+    def join(self, name, transport, disks, role="member", events=None):
+        """Return the context in which a peer has joined the run."""
+        signer, application = FastSigner(transport.peer_id), Application()
+        servers = [self.hosts["archive"].peer_id] if "archive" in self.hosts else []
+        if self.has_tickets:
+            servers.append(BOOTSTRAP.peer_id)
+            application = Application(self.root.invitations.get(name))
+        log, events = PhaseLog(self.manifest, signer), events or partial(self._note, name)
+        return join_run(transport, signer, log, role, servers, disks, events, application)
+
     async def _follow(self, name, transport):
-        signer, disks = FastSigner(transport.peer_id), Subfolders(self.disks[name])
-        bootstrap = [self.hosts["archive"].peer_id] if "archive" in self.hosts else []
-        log, events = PhaseLog(self.manifest, signer), partial(self._note, name)
-        async with PhaseGossip(transport, log, disks, bootstrap=bootstrap, events=events) as gossip:
-            await gossip.refresh(self.manifest.round.silence)
+        disks = Subfolders(self.disks[name], self.root.files.get(name) if self.has_tickets else None)
+        async with self.join(name, transport, disks) as joined:
+            if self.ignores_audits:
+                joined.audits.book.add = lambda *_: False
             follower = self.followers[name] = PhaseFollower(
-                gossip, signer, disks, is_archive=name == "archive",
+                joined.gossip, joined.signer, disks, is_archive=name == "archive",
                 initial=lambda chain: start_params(chain.layout.parameters),
             )  # fmt: skip
             run = self._run_whole if self.manifest.stages.count == 1 else self._run_stages

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -272,12 +273,12 @@ class Swarm:
 
         async def program(transport: SimTransport) -> None:
             try:
-                await self.admit(name, transport)
-                if self.rests and trains:
-                    self.nodes[name] = RestingNode(self, name, transport)
-                    await self.nodes[name].run(live)
-                else:
-                    await live(self._life(name, transport, trains))
+                async with self.joining(name, transport):
+                    if self.rests and trains:
+                        self.nodes[name] = RestingNode(self, name, transport)
+                        await self.nodes[name].run(live)
+                    else:
+                        await live(self._life(name, transport, trains))
             except TicketRefused as error:
                 self.refused(name, error)
 
@@ -325,6 +326,12 @@ class Swarm:
         """The reason of each running peer that stands by."""
         reasons = {name: node.standby for name, node in self.nodes.items() if self.hosts[name].running}
         return {name: reason for name, reason in reasons.items() if reason}
+
+    @contextlib.asynccontextmanager
+    async def joining(self, name: str, transport: SimTransport):
+        """Wrap a peer's process."""
+        await self.admit(name, transport)
+        yield
 
     async def admit(self, name: str, transport: SimTransport) -> None:
         """Get a starting peer admitted, in a run with tickets."""

@@ -24,8 +24,6 @@ from atoll.node.training.stage_learner import StageLearner
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.phases.disks import store_folder
 from atoll.protocol.phases.follower import PhaseFollower
-from atoll.protocol.phases.gossip import PhaseGossip
-from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.pipeline.compute import Compute
 from atoll.protocol.pipeline.member import LaneMember
 from atoll.protocol.pipeline.network import StageNetwork
@@ -150,9 +148,8 @@ class LearningRun(SteeredRun):
         signer, disks = FastSigner(transport.peer_id), Subfolders(self.disks[name])
         if not self.manifest.access.steerable:
             return await self._train(name, None, disks, self.log.newest, transport)
-        log = PhaseLog(self.manifest, signer)
-        async with PhaseGossip(transport, log, disks, bootstrap=[], events=partial(self._note, name)) as gossip:
-            follower = PhaseFollower(gossip, signer, disks, initial=lambda chain: spec_in(chain).initial())
+        async with self.join(name, transport, disks) as run:
+            follower = PhaseFollower(run.gossip, signer, disks, initial=lambda chain: spec_in(chain).initial())
             return await follower.run(partial(self._train, name, follower, disks))
 
     async def _train(self, name, follower, disks, phase, transport):

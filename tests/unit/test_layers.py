@@ -28,6 +28,7 @@ ORDER = {
         "phases",
         "audit",
         "watch",
+        "joining",
     ],
     "node": [
         "hub",

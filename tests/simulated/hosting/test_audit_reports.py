@@ -22,11 +22,8 @@ from atoll.protocol.audit.records import Activity, TrackRecord
 from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.membership.names import serve_names
-from atoll.protocol.phases.disks import FolderDisks
-from atoll.protocol.phases.gossip import PhaseGossip
 from atoll.protocol.pipeline.census import read_records
 from atoll.protocol.watch import credit_keeper
-from atoll.protocol.watch.credit_keeper import CreditKeeper
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
 from atoll.protocol.wire.transition import seal
@@ -49,21 +46,15 @@ def peer_id(name):
 class AuditedRun(ServedRun):
     """Only the server keeps the auditor's records, so a removed node stays and goes on publishing its own."""
 
+    keeps_credits = ignores_audits = True
+
     def add(self, name, **host):
         super().add(name, peer_id=peer_id(name), **host)
 
     async def _follow(self, name, transport):
-        if name != "archive":
-            return await super()._follow(name, transport)
-        signer, self.roles = FastSigner(transport.peer_id), None
-        await serve_names(transport, self.folder, lambda peer: True)
-        serving = asyncio.ensure_future(super()._follow(name, transport))
-        while self.roles is None:
-            await asyncio.sleep(0.1)
-        gossip, self.serving = self.roles.gossip, asyncio.current_task()
-        self.keeper = AuditKeeper(gossip, signer, FolderDisks(self.folder), is_bootstrap=True)
-        async with CreditKeeper(gossip, signer, self.folder, is_archive=True), self.keeper:
-            return await serving
+        if name == "archive":
+            await serve_names(transport, self.folder, lambda peer: True)
+        return await super()._follow(name, transport)
 
     def book(self, *records, auditor=AUDITOR.peer_id):
         return book_of(records, self.manifest.run_id, 1.0, FastSigner(auditor))
@@ -104,15 +95,15 @@ class AuditedRun(ServedRun):
 
         return await self.visit(program)
 
-    async def exported(self, servers):
+    async def exported(self, *, has_records=True):
         """Return the provenance of an export from the address, and its warnings."""
 
         async def work(session):
             events = []
-            gossip = PhaseGossip(session.transport, self.log, bootstrap=servers)
+            if not has_records:
+                session.run.audits = AuditKeeper(session.run.gossip, session.signer)
             session.log = EventLog(None, echo=events.append)
-            async with AuditKeeper(gossip, session.signer) as session.audits:
-                found = await download_newest(session, [self.peer], 30.0, lambda: 0.0)
+            found = await download_newest(session, [self.peer], 30.0, lambda: 0.0)
             return found.provenance, [event["message"] for event in events if event["event"] == "warning"]
 
         return await download(self, work)
@@ -161,9 +152,9 @@ def test_every_report_follows_a_removal_and_its_pardon(run, capsys):
         before, after = await run.polled()
         assert before - after == {cheat}
 
-        for provenance in read_weights(run.folder).provenance, (await run.exported([run.peer]))[0]:
+        for provenance in read_weights(run.folder).provenance, (await run.exported())[0]:
             assert provenance.credits[cheat] == 100 < provenance.revoked[cheat]
-        assert (await run.exported([]))[1] == [UNKNOWN_AUDITS]
+        assert (await run.exported(has_records=False))[1] == [UNKNOWN_AUDITS]
         report = await verified()
         row = report.to_json()["credits"][-1]
         assert (row["peer"], row["tokens"], row["passed_audits"]) == (cheat, 100, 1)

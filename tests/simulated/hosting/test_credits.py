@@ -29,12 +29,10 @@ from atoll.protocol.engine.peer import Peer
 from atoll.protocol.membership.names import serve_names
 from atoll.protocol.phases.disks import FolderDisks, store_folder
 from atoll.protocol.phases.follower import PhaseFollower
-from atoll.protocol.phases.gossip import PhaseGossip
-from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.pipeline.network import chain_transports
 from atoll.protocol.storage.store import Store
 from atoll.protocol.watch import credit_keeper
-from atoll.protocol.watch.credit_keeper import CreditKeeper, ask_credits
+from atoll.protocol.watch.credit_keeper import ask_credits
 from atoll.protocol.watch.credits import CREDITS_FILE, Credits, Ledger, read_credits
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import FastSigner
@@ -58,23 +56,18 @@ def initial(chain):
 class CreditedRun(ServedRun):
     """Every peer has a state folder on disk and keeps its credits. Node ``pN`` holds stage N modulo their number."""
 
+    keeps_credits = True
+
     async def _follow(self, name, transport):
         signer, folder = FastSigner(transport.peer_id), self.folder if name == "archive" else self.node(name)
         await serve_names(transport, folder, lambda peer: True)
         if name == "archive":
-            serving, self.roles = asyncio.ensure_future(super()._follow(name, transport)), None
-            while self.roles is None:
-                await asyncio.sleep(0.1)
-            self.serving = asyncio.current_task()
-            async with CreditKeeper(self.roles.gossip, signer, folder, is_archive=True):
-                return await serving
+            return await super()._follow(name, transport)
         folder.mkdir(parents=True, exist_ok=True)
         keep_manifest(folder, self.manifest)
-        disks, self.tasks[name] = FolderDisks(folder), asyncio.current_task()
-        gossip = PhaseGossip(transport, PhaseLog(self.manifest, signer), disks, bootstrap=[self.peer])
-        async with gossip, CreditKeeper(gossip, signer, folder):
-            await gossip.refresh(5.0)
-            follower = PhaseFollower(gossip, signer, disks, initial=initial)
+        self.tasks[name] = asyncio.current_task()
+        async with self.join(name, transport, FolderDisks(folder)) as run:
+            follower = PhaseFollower(run.gossip, signer, run.disks, initial=initial)
             return await follower.run(partial(self._train, name, follower))
 
     async def _train(self, name, follower, phase, transport):

@@ -10,16 +10,24 @@ import pytest
 from blake3 import blake3
 from msgspec.structs import replace
 
+from atoll.bootstrap.archive import ArchiveOptions
+from atoll.bootstrap.entry import serve
+from atoll.bootstrap.options import BootstrapOptions
+from atoll.bootstrap.options import Run as ServedManifest
+from atoll.bootstrap.own_address import OwnAddress, run_address
+from atoll.bootstrap.sharing import FirstData
+from atoll.monitoring.service import Watch
 from atoll.protocol.audit import auditor
 from atoll.protocol.audit.gate import Attendance, Gate
-from atoll.protocol.audit.keeper import AuditKeeper
 from atoll.protocol.audit.records import Activity, FailedAudit, TrackRecord
-from atoll.protocol.base.errors import ManifestError, RunOver, TicketRefused, UsageError
+from atoll.protocol.base.disk import MemoryDisk
+from atoll.protocol.base.errors import ManifestError, Removed, RunOver, TicketRefused, UsageError
+from atoll.protocol.base.event_log import EventLog
+from atoll.protocol.joining.joined_run import Application, join_run
+from atoll.protocol.libp2p.peers.peer_cache import PeerBook
 from atoll.protocol.membership import newcomers
-from atoll.protocol.membership.admission import TicketAdmission
 from atoll.protocol.membership.newcomers import Wait
 from atoll.protocol.membership.resting import TELL_EVERY, tell_resting
-from atoll.protocol.phases.gossip import PhaseGossip
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.phases import base_at
 from atoll.protocol.sim.network import SimNetwork
@@ -31,6 +39,7 @@ from atoll.protocol.wire.ticket import make_tenure
 from atoll.protocol.wire.transition import seal
 
 from ..earned import invitations
+from ..steered import Subfolders
 from ..swarm import manifest as simulated_manifest
 from ..tickets import BOOTSTRAP, OWNER, SECOND, MemoryFile
 
@@ -54,7 +63,7 @@ class Run:
         self.network = SimNetwork()
         self.servers = [server.peer_id for server in servers]
         self.private, self.public = invitations(self.manifest, servers)
-        self.files, self.admissions, self.keepers, self.gates, self.places, self.errors = {}, {}, {}, {}, {}, {}
+        self.files, self.keepers, self.gates, self.places, self.errors = {}, {}, {}, {}, {}
         self.inside, self.staying, self.resting = set(), set(), set()
         self.activity = Activity()
         self.newest = None
@@ -70,40 +79,45 @@ class Run:
         if event == "queued":
             self.places[name] = fields
 
-    async def _join(self, name, transport, signer, role, invitation):
-        file, events = self.files.setdefault(name, MemoryFile()), partial(self._note, name)
-        self.admissions[name] = TicketAdmission(transport, signer, self.manifest, self.servers, file, events)
-        self.admissions[name].awaits_extension = name in self.staying
-        self.admissions[name].why_resting = lambda: "it is night" if name in self.resting else ""
-        await self.admissions[name].join(role, invitation, 60.0)
-        if role in ("bootstrap", "observer") or name == "auditor":
-            log = PhaseLog(self.manifest, signer)
-            gossip = await PhaseGossip(transport, log, bootstrap=self.servers, events=events).__aenter__()
-            self.keepers[name] = await AuditKeeper(gossip, signer, is_bootstrap=role == "bootstrap").__aenter__()
+    @property
+    def admissions(self):
+        return {name: host.transport.admission for name, host in self.network.hosts.items()}
+
+    def _join(self, name, transport, signer, role, invitation=None):
+        disks = Subfolders(MemoryDisk(), self.files.setdefault(name, MemoryFile()))
+        application = Application(
+            invitation,
+            why_resting=lambda manifest: "it is night" if name in self.resting else "",
+            awaits_extension=name in self.staying,
+        )
+        log, events = PhaseLog(self.manifest, signer), partial(self._note, name)
+        return join_run(transport, signer, log, role, self.servers, disks, events, application)
 
     async def _serve(self, number, signer, transport):
         async def look():
             return Attendance([signer_of(name).peer_id for name in self.inside], self.newest)
 
         name = f"server{number}"
-        await self._join(name, transport, signer, "bootstrap", None)
-        self.gates[name] = Gate(self.admissions[name], self.keepers[name], look)
-        await self.gates[name].run()
+        async with self._join(name, transport, signer, "bootstrap") as run:
+            self.keepers[name] = run.audits
+            self.gates[name] = Gate(transport.admission, run.audits, look)
+            await self.gates[name].run()
 
     def start(self, name, invitation=None, origin="", role="member"):
         async def program(transport):
             try:
-                await self._join(name, transport, signer_of(name), role, invitation or self.public)
-                if role == "member":
-                    self.inside.add(name)
-                while True:
-                    if name == "auditor":
-                        await self.keepers[name].publish([self.activity])
-                    if name in self.resting:
-                        await tell_resting(transport, self.servers)
-                    await asyncio.sleep(TELL_EVERY if name in self.resting else 30.0)
-                    transport.admission.check()
-            except (TicketRefused, RunOver) as error:
+                async with self._join(name, transport, signer_of(name), role, invitation or self.public) as run:
+                    self.keepers[name] = run.audits
+                    if role == "member":
+                        self.inside.add(name)
+                    while True:
+                        if name == "auditor":
+                            await run.audits.publish([self.activity])
+                        if name in self.resting:
+                            await tell_resting(transport, self.servers)
+                        await asyncio.sleep(TELL_EVERY if name in self.resting else 30.0)
+                        transport.admission.check()
+            except (TicketRefused, RunOver, Removed) as error:
                 self.inside.discard(name)
                 self.errors[name] = error
 
@@ -163,6 +177,28 @@ async def line_up(run, *names, origins=()):
         run.start(name, origin=origins[number] if origins else f"10.0.{number}.1")
         await asyncio.sleep(1)
     await asyncio.sleep(35)
+
+
+def test_a_stranger_gets_a_seat_from_a_server_that_has_started_all_its_duties(tmp_path, monkeypatch, capsys):
+    async def inline(function):
+        return function()
+
+    for module in "protocol.watch.credit_keeper", "bootstrap.duties.disk":  # The virtual clock waits for no thread.
+        monkeypatch.setattr(f"atoll.{module}.aside", inline)
+
+    async def start_up(run, number, signer, transport):
+        served = ServedManifest(run.manifest, b"", tmp_path)
+        options = BootstrapOptions(served, (), archive=ArchiveOptions(10**9, 5.0))
+        own = OwnAddress(transport, partial(run_address, served, signer, options=options))
+        parts = {"log": EventLog(None), "watch": Watch(options.watch), "book": PeerBook(tmp_path), "own": own}
+        await serve(transport, signer, PhaseLog(run.manifest, signer), options, first_data=FirstData(), **parts)
+
+    monkeypatch.setattr(Run, "_serve", start_up)
+    run = Run(founders=0, has_auditor=False)
+    run.network.run(line_up(run, "a", "b", "c"))
+    assert run.strangers == {"a", "b"}
+    assert run.places["c"]["reason"] == Wait.NO_AUDITOR.value
+    assert RunAddress.parse(capsys.readouterr().out.strip()).peer_ids == (BOOTSTRAP.peer_id,)
 
 
 @in_a_run()

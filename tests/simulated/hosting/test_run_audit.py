@@ -30,6 +30,8 @@ MANY_NODES = {"round.nodes": 5}
 class NamingRun(PausedRun):
     """Only the server has a keeper, so the removed nodes train on, as dishonest ones would."""
 
+    ignores_audits = True
+
     async def _follow(self, name, transport):
         if name != "archive":
             return await super()._follow(name, transport)

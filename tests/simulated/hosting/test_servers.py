@@ -5,8 +5,8 @@ import asyncio
 from atoll.node.organiser.steering.changes import Change
 from atoll.node.organiser.steering.live_run import Steering
 from atoll.protocol.base.errors import NetworkError
-from atoll.protocol.membership.admission import EVERY, open_admission
-from atoll.protocol.phases.gossip import PhaseGossip, fetch_phases
+from atoll.protocol.joining.joined_run import Application, join_run
+from atoll.protocol.membership.admission import EVERY
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.phases import base_at
 from atoll.protocol.sim.network import SimNetwork
@@ -42,19 +42,20 @@ class Servers:
 
     async def _enter(self, name, signer, role, peers, invitation=None):
         async def program(transport):
-            log = PhaseLog(self.run, OWNER)
-            await fetch_phases(transport, log, peers, 2.0)
+            application = Application(invitation, timeout=5)
             try:
-                admission = await open_admission(
-                    transport, signer, self.run, role, peers, invitation=invitation, timeout=5
-                )
+                async with join_run(
+                    transport, signer, PhaseLog(self.run, OWNER), role, peers, application=application
+                ) as run:
+                    self.gossips[name] = run.gossip
+                    self.admissions[name] = transport.admission
+                    await asyncio.Event().wait()
             except NetworkError as error:
                 self.admissions[name] = error
-                return
-            self.gossips[name] = await PhaseGossip(transport, log, bootstrap=peers).__aenter__()
-            self.admissions[name] = admission
 
-        await self.network.host(name, peer_id=signer.peer_id).run(program)
+        self.network.host(name, peer_id=signer.peer_id).run(program)
+        while name not in self.admissions:
+            await asyncio.sleep(0.1)
         return self.admissions[name]
 
     def invite(self, uses):

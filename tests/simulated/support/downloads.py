@@ -10,9 +10,9 @@ from atoll.node.runtime.remote_weights import download_newest
 from atoll.node.runtime.session import Session, Steering, open_store
 from atoll.protocol.base.errors import NetworkError
 from atoll.protocol.base.event_log import EventLog
+from atoll.protocol.joining.joined_run import join_run
 from atoll.protocol.phases.disks import FolderDisks
 from atoll.protocol.phases.follower import PhaseFollower
-from atoll.protocol.phases.gossip import PhaseGossip
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.wire.identity import FastSigner
 
@@ -24,17 +24,18 @@ async def download(run, work=None):
 
     async def program(transport):
         signer, folder = FastSigner(transport.peer_id), run.folder.with_name(transport.peer_id)
-        log, disks, began = PhaseLog(run.manifest, signer), FolderDisks(folder), transport.now()
+        disks, began = FolderDisks(folder), transport.now()
+        disks.path = None  # Counting credits takes threads.
         async with contextlib.AsyncExitStack() as stack:
-            gossip = await stack.enter_async_context(PhaseGossip(transport, log, disks, bootstrap=[run.peer]))
-            await gossip.refresh()
-            manifest, events = log.newest.manifest, EventLog(None)
+            joining = join_run(transport, signer, PhaseLog(run.manifest, signer), "guest", [run.peer], disks)
+            joined = await stack.enter_async_context(joining)
+            manifest, events = joined.phases.newest.manifest, EventLog(None)
             model, store = read_model_table(manifest.model), open_store(stack, folder, manifest.chains[0], events)
             session = Session(
-                folder, run.manifest.run_id, manifest, model, None, None, signer, transport, store, events
+                folder, run.manifest.run_id, manifest, model, None, None, signer, transport, store, events, run=joined
             )
             follower = PhaseFollower(
-                gossip, signer, disks, initial=lambda chain: spec_of(read_model_table(chain.model)).initial()
+                joined.gossip, signer, disks, initial=lambda chain: spec_of(read_model_table(chain.model)).initial()
             )
             session.steering = Steering(follower, transport, None)
             if work is not None:

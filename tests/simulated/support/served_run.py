@@ -16,12 +16,11 @@ from atoll.node.organiser.exports import state_folders
 from atoll.protocol.archive.restore_points import ask_points
 from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.phases.disks import FolderDisks
-from atoll.protocol.phases.gossip import PhaseGossip, fetch_phases
+from atoll.protocol.phases.gossip import fetch_phases
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.pipeline.census import read_records
 from atoll.protocol.sync.files import FileServer
 from atoll.protocol.watch import messages
-from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import GENESIS, encode
 from atoll.protocol.wire.transition import seal
 
@@ -35,6 +34,9 @@ ROOMY = ArchiveOptions(10**9, 5.0)
 class ServedRun(SteeredRun):
     """A steered run whose host ``archive`` is a real bootstrap peer, with a state folder on disk."""
 
+    keeps_credits = False
+    """Counting them takes threads, which a test must replace."""
+
     def __init__(self, folder, first=None, options=ROOMY, nodes=2):
         super().__init__(steerable(first or manifest(budget=ENDLESS)))
         self.folder, self.options, self.warnings, self.logged, self.diverged = folder, options, [], [], set()
@@ -47,13 +49,16 @@ class ServedRun(SteeredRun):
         if name != "archive":
             await transport.serve(messages.PROTOCOL, partial(self._report, name))
             return await super()._follow(name, transport)
-        signer, self.serving = FastSigner(transport.peer_id), asyncio.current_task()
+        self.serving, disks = asyncio.current_task(), FolderDisks(self.folder)
+        disks.path = self.folder if self.keeps_credits else None
         log, book = EventLog(None, echo=self.logged.append), SimpleNamespace(note=dict)
-        phases, disks = PhaseLog(self.manifest, signer), FolderDisks(self.folder)
-        gossip = PhaseGossip(transport, phases, disks, events=log.write, takes_any_ending=self.options is None)
-        async with gossip:
+        role = "bootstrap" if self.options is None else "archive"
+        async with self.join(name, transport, disks, role, log.write) as run:
             files = PhaseFiles(transport, FileServer(transport, bool), self.folder, None, None, print)
-            self.roles = Roles(gossip, signer, self.folder, None, self.options, files, log, book, self.warnings.append)
+            self.keeper = run.audits
+            self.roles = Roles(
+                run.gossip, run.signer, self.folder, None, self.options, files, log, book, self.warnings.append
+            )
             return await self.roles.run()
 
     async def _report(self, name, stream):

@@ -16,18 +16,9 @@ from typing import Any
 import pytest
 
 from atoll.bootstrap.anchors import ANCHOR_FILE, AnchorKeeper
-from atoll.bootstrap.entry import (
-    PORT_FILE,
-    BootstrapOptions,
-    Run,
-    _another_address,
-    _keep_ports,
-    _only_near,
-    _same_ports,
-    _tell,
-    _were_there,
-    wait_for_ports,
-)
+from atoll.bootstrap.duties.address import _another_address, _only_near, _tell
+from atoll.bootstrap.options import BootstrapOptions, Run
+from atoll.bootstrap.ports import PORT_FILE, keep_ports, same_ports, wait_for_ports, were_there
 from atoll.bootstrap.roles import publish as publish_record
 from atoll.node.monitor.events import read_events
 from atoll.protocol.base.errors import ResourceError
@@ -206,25 +197,25 @@ def test_another_address_than_the_published_one_is_told(tmp_path: Path) -> None:
 
 def test_the_port_is_kept(tmp_path: Path) -> None:
     anywhere = ("/ip4/0.0.0.0/tcp/0",)
-    assert _same_ports(tmp_path, anywhere) == anywhere
-    _keep_ports(tmp_path, ["/ip4/0.0.0.0/tcp/4001"])
+    assert same_ports(tmp_path, anywhere) == anywhere
+    keep_ports(tmp_path, ["/ip4/0.0.0.0/tcp/4001"])
     assert [path.name for path in tmp_path.iterdir()] == [PORT_FILE]
-    assert _same_ports(tmp_path, anywhere) == ("/ip4/0.0.0.0/tcp/4001",)
-    assert _same_ports(tmp_path, ("/ip4/0.0.0.0/tcp/4002",)) == ("/ip4/0.0.0.0/tcp/4002",)
-    assert _were_there(tmp_path, ("/ip4/0.0.0.0/tcp/4001",)), "so it waits for it, chosen or not"
-    assert not _were_there(tmp_path, ("/ip4/0.0.0.0/tcp/4002",))
+    assert same_ports(tmp_path, anywhere) == ("/ip4/0.0.0.0/tcp/4001",)
+    assert same_ports(tmp_path, ("/ip4/0.0.0.0/tcp/4002",)) == ("/ip4/0.0.0.0/tcp/4002",)
+    assert were_there(tmp_path, ("/ip4/0.0.0.0/tcp/4001",)), "so it waits for it, chosen or not"
+    assert not were_there(tmp_path, ("/ip4/0.0.0.0/tcp/4002",))
     for nonsense in ("nonsense", "70000", ""):
         (tmp_path / PORT_FILE).write_text(nonsense)
-        assert _same_ports(tmp_path, anywhere) == anywhere
+        assert same_ports(tmp_path, anywhere) == anywhere
 
 
 def test_each_address_that_it_listens_on_keeps_its_port(tmp_path: Path) -> None:
     both = ("/ip4/0.0.0.0/tcp/0", "/ip6/::/tcp/0")
     (tmp_path / PORT_FILE).write_text("4001\n")  # of a version that kept one
-    assert _same_ports(tmp_path, both) == ("/ip4/0.0.0.0/tcp/4001", "/ip6/::/tcp/0")
-    _keep_ports(tmp_path, ["/ip4/0.0.0.0/tcp/4001", "/ip6/::/tcp/4002"])
-    assert _same_ports(tmp_path, both) == ("/ip4/0.0.0.0/tcp/4001", "/ip6/::/tcp/4002")
-    assert _same_ports(tmp_path, both[:1]) == ("/ip4/0.0.0.0/tcp/4001",)
+    assert same_ports(tmp_path, both) == ("/ip4/0.0.0.0/tcp/4001", "/ip6/::/tcp/0")
+    keep_ports(tmp_path, ["/ip4/0.0.0.0/tcp/4001", "/ip6/::/tcp/4002"])
+    assert same_ports(tmp_path, both) == ("/ip4/0.0.0.0/tcp/4001", "/ip6/::/tcp/4002")
+    assert same_ports(tmp_path, both[:1]) == ("/ip4/0.0.0.0/tcp/4001",)
     chosen = ("/ip4/0.0.0.0/tcp/4003", "/ip6/::/tcp/4002")
-    assert _same_ports(tmp_path, chosen) == chosen
-    assert _were_there(tmp_path, chosen) == ["/ip6/::/tcp/4002"], "nobody had the other one's address yet"
+    assert same_ports(tmp_path, chosen) == chosen
+    assert were_there(tmp_path, chosen) == ["/ip6/::/tcp/4002"], "nobody had the other one's address yet"

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from atoll.bootstrap import relay
+from atoll.bootstrap.duties import relay
 from atoll.monitoring.alerts.conditions import DAY
 from atoll.monitoring.alerts.expiries import expiring_tickets
 from atoll.protocol.membership.ticket_book import TicketBook

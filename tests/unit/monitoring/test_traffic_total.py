@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from atoll.bootstrap import traffic
+from atoll.bootstrap.duties import traffic
 from atoll.monitoring.compute.server_traffic import (
     LIMITS_FILE,
     TRAFFIC_FILE,

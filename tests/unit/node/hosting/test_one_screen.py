@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from atoll.__main__ import run
-from atoll.bootstrap.watch import monitor_events
+from atoll.bootstrap.duties.page import monitor_events
 from atoll.monitoring import recruiting
 from atoll.node.commands import host_steps
 from atoll.node.hosting.summary import Summary

@@ -6,7 +6,7 @@ import re
 import pytest
 
 from atoll.__main__ import run
-from atoll.bootstrap.relay import MAX_STREAMS
+from atoll.bootstrap.duties.relay import MAX_STREAMS
 from atoll.node.planning.relay_streams import RELAY_STREAMS, relay_seats
 from atoll.protocol.base.units import as_count
 

@@ -18,6 +18,8 @@ from atoll.protocol.membership.server_disks import Forecast, describe_forecast, 
 from atoll.protocol.phases.gossip import PhaseGossip
 from atoll.protocol.rules.manifest import Manifest
 
+from ..server import Server
+
 FIRST_LOOK = 10.0
 """Seconds after the start. Measuring a large folder would slow down the first answers to the peers that are waiting."""
 LOOK_EVERY = 600.0
@@ -28,6 +30,13 @@ WINDOW = 6 * 3600.0
 """The seconds over which the server's own growth is averaged, because a large model has hours between checkpoints."""
 STEADY = 1800.0
 """Other files count as growing only if they have grown in both of the last two periods of this many seconds."""
+
+
+async def watch_disk(server: Server) -> None:
+    archive = server.options.archive
+    disk = DiskWatch(server.run.gossip, server.folder, None if archive is None else archive.budget, server.warn)
+    server.keep(disk.run())
+    server.sources.disk_forecast = lambda: disk.forecast
 
 
 class Sample(NamedTuple):

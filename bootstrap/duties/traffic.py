@@ -16,12 +16,19 @@ from atoll.monitoring.compute.server_traffic import TRAFFIC_FILE, TrafficTotal, 
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.rates import Caps
 
+from ..server import Server
+
 if TYPE_CHECKING:
     from atoll.protocol.libp2p.transport import HivemindTransport
 
 SAVE_EVERY = 60.0
 """A server that is killed forgets the traffic of at most so many seconds."""
 LIMITS_EVERY = 10.0
+
+
+async def watch_traffic(server: Server) -> None:
+    server.keep(count_traffic(server.folder, server.transport, server.relayed))
+    server.keep(follow_helper_share(server.folder, server.transport))
 
 
 async def count_traffic(folder: Path, transport: HivemindTransport, relayed: Callable[[], int]) -> None:

@@ -38,6 +38,8 @@ from atoll.protocol.libp2p.streams.pipes import Pipe
 from atoll.protocol.libp2p.streams.shaping import Limiter
 from atoll.protocol.wire.transport import PeerId
 
+from ..server import Server
+
 if TYPE_CHECKING:
     from atoll.protocol.libp2p.transport import HivemindTransport
 
@@ -61,6 +63,19 @@ round uses all of the rate for a moment."""
 _MAX_REFUSING = 32
 """The most streams that are being told of a refusal. Further ones are closed without a reason."""
 _ACCEPT_WITHIN = PATIENCE / 2
+
+
+async def relay_traffic(server: Server) -> None:
+    rate, admission = server.options.relay_rate, server.transport.admission
+    if rate is None:
+        return
+
+    def is_guest(peer: PeerId) -> bool:
+        return server.manifest.access.has_tickets and admission.allows(peer, "sync/1")
+
+    relay = Relay(server.transport, admission.admits, rate, server.log.write, is_guest=is_guest)
+    server.keep(relay.run())
+    server.relayed = lambda: relay.bytes_relayed
 
 
 @dataclass

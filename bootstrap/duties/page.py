@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from typing import Any
 
 from atoll.monitoring.service import describe_event
 from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.base.refusal_log import Events
+
+from ..server import Server, say
+
+
+async def serve_page(server: Server) -> None:
+    """Start the monitoring, with the sources that the duties before it have added."""
+    server.sources.audit_book = server.run.audits.book
+    events = monitor_events(server.log, say, is_url_shown=server.options.as_json and os.isatty(2))
+    await server.stack.enter_async_context(server.watch.watching(server.sources, events))
 
 
 def monitor_events(log: EventLog, say: Callable[[str], None], *, is_url_shown: bool = False) -> Events:

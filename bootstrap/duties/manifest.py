@@ -1,0 +1,20 @@
+"""Serves what a newcomer or an export asks for first."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from atoll.monitoring.stored import stored_results
+from atoll.protocol.archive.results import serve_results
+from atoll.protocol.archive.stated_license import serve_license
+from atoll.protocol.sync.server import serve_manifest
+
+from ..server import Server
+
+
+async def offer_manifest(server: Server) -> None:
+    """Serve the run's results and licence, its manifest and its files."""
+    await serve_results(server.transport, partial(stored_results, server.folder), server.run.admits)
+    await serve_license(server.transport, server.folder, server.run.admits)
+    await serve_manifest(server.transport, server.options.run.toml)
+    await server.files.start()

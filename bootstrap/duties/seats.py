@@ -1,0 +1,16 @@
+"""Gives strangers their seats, in a run where those are earned."""
+
+from __future__ import annotations
+
+from atoll.protocol.audit.gate import Gate
+from atoll.protocol.membership.admission import TicketAdmission
+
+from ..server import Server
+
+
+async def give_seats(server: Server) -> None:
+    admission = server.transport.admission
+    if server.manifest.access.admit == "earned" and isinstance(admission, TicketAdmission):
+        gate = Gate(admission, server.run.audits, server.roles.attendance)
+        server.keep(gate.run())
+        server.sources.seats = lambda: gate.seats
