@@ -172,7 +172,7 @@ def test_a_released_stage_and_a_current_stage_form_a_lane(tmp_path, sources, ver
         assert len(node.all("commit", took_part=True, averaged=True)) == ROUNDS
     assert runs.outputs["verify"][0]["ok"]
     assert runs.outputs["export"][0]["outer_step"] == ROUNDS
-    assert lost_fields("stages", runs.outputs, "0.8.0") == []  # 0.9.0 has no record of this run.
+    assert lost_fields("stages", runs.outputs) == []
 
 
 @pytest.mark.long
