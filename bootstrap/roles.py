@@ -92,10 +92,11 @@ class Roles:
             return Attendance((), None)
         archive = self.archive.archives[0]  # A run with stages cannot be audited.
         nodes = [peer for peer, record in archive.records.items() if record.state in CANDIDATE_STATES]
+        observers = {peer for peer, record in archive.records.items() if record.state == "observing"}
         with contextlib.suppress(AtollError, OSError):  # The archive itself reports a damaged store.
             commit = await self.gossip.transport.offload(archive.store.commit, archive.head.id)
-            return Attendance(nodes, None if commit is None else commit.body)
-        return Attendance(nodes, None)
+            return Attendance(nodes, None if commit is None else commit.body, observers)
+        return Attendance(nodes, None, observers)
 
     async def restorable(self) -> list[tuple[int, int]]:
         """Return the ranges of outer steps to which the archive can rewind the run."""

@@ -56,6 +56,8 @@ class Attendance(NamedTuple):
     """The peers whose records say that they train or are about to."""
     newest: Body | None
     """The commit at its head."""
+    observers: Collection[str] = ()
+    """The peers that only follow the run. While one starts or catches up, its record is that of a joining node."""
 
 
 class _Contribution(NamedTuple):
@@ -231,6 +233,7 @@ class Gate:
         if phase is not self._phase or phase.state != "running":
             self._seen_at = dict.fromkeys(self._seen_at, now)
         recent = {peer: at for peer, at in self._seen_at.items() if now - at < ABSENT_AFTER}
+        recent = {peer: at for peer, at in recent.items() if peer not in attendance.observers}
         self._seen_at = recent | dict.fromkeys(filter(self._admission.admits, attendance.nodes), now)
         if phase is not self._phase:
             self._phase, self._phase_since = phase, now

@@ -56,6 +56,7 @@ class Run:
         self.private, self.public = invitations(self.manifest, servers)
         self.files, self.admissions, self.keepers, self.gates, self.places, self.errors = {}, {}, {}, {}, {}, {}
         self.inside, self.staying, self.resting = set(), set(), set()
+        self.observing = set()
         self.activity = Activity()
         self.newest = None
         """The commit that the servers see."""
@@ -83,7 +84,8 @@ class Run:
 
     async def _serve(self, number, signer, transport):
         async def look():
-            return Attendance([signer_of(name).peer_id for name in self.inside], self.newest)
+            observers = {signer_of(name).peer_id for name in self.observing}
+            return Attendance([signer_of(name).peer_id for name in self.inside], self.newest, observers)
 
         name = f"server{number}"
         await self._join(name, transport, signer, "bootstrap", None)
@@ -285,6 +287,16 @@ def test_a_newcomer_that_has_kept_its_seat_through_a_rest_is_not_idle(monkeypatc
 @in_a_run(founders=0, auditor_role="member", quorum=3)
 async def test_strangers_fill_the_quorum_without_a_node_that_audits(run):
     run.activity = Activity(obstacle="the run needs this node for its quorum of 3")
+    await line_up(run, "a", "b", "c", "d")
+    assert run.strangers == {"a", "b", "c"}
+
+
+@in_a_run(founders=0, quorum=3)
+async def test_an_observer_that_has_caught_up_keeps_no_stranger_out_of_the_quorum(run):
+    run.inside.add("auditor")  # Its record says "joining".
+    await asyncio.sleep(10)
+    run.inside.remove("auditor")
+    run.observing.add("auditor")
     await line_up(run, "a", "b", "c", "d")
     assert run.strangers == {"a", "b", "c"}
 
