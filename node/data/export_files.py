@@ -41,6 +41,8 @@ _SIGNS = {
 """Names of files and folders that anybody may use, and the content with which they belong to an export."""
 _SAMPLED = 3
 """The files of such a folder that are looked into."""
+_VENDORS_FOLDER = re.compile(rf"(design_chats|reflections){_COPY}")
+"""Folders that belong to an export if an entry is named by an id."""
 _VENDORS_FILE = re.compile(
     rf"(textdocs/|file[-_]{_ID}|user-{_ID}|dalle-generations/|{_UUID}/|(artifacts|claude_code_cloud)/.*\.json$).*"
     rf"|(memories|projects|design_chats|reflections|artifacts){_COPY}/{_UUID}.*"
@@ -171,7 +173,8 @@ def _has_sign(folder: Path, names: Sequence[str]) -> bool:
             inner = [path / entry for entry in _entries(path) if entry.endswith(".json")]
             if any(content.search(_head(file)) for file in inner[:_SAMPLED] or [path]):
                 return True
-    return _PORTAL in names
+    entries = (entry for name in filter(_VENDORS_FOLDER.fullmatch, names) for entry in _entries(folder / name))
+    return _PORTAL in names or any(re.match(_UUID, entry) for entry in entries)
 
 
 def _head(path: Path) -> bytes:

@@ -62,6 +62,11 @@ LAYOUTS = {
     "a folder for each archive": claude(lambda archive: f"{archive}/"),
     "downloaded twice": claude(lambda archive: f"{archive} (1)/"),
     "renamed folders": claude(lambda archive: f"{archive[:4]}/"),
+    "only chats and designs": {
+        "chats/conversations.json": chats("Tide"),
+        f"designs/design_chats/{UUID}.json": json.dumps({"text": PRIVATE}),
+        f"designs/design_chats/{UUID[:-1]}2.json": json.dumps({"text": PRIVATE}),
+    },
     "ChatGPT": OPENAI,
     "privacy portal": {f"User Online Activity/Conversations__1/{name}": content for name, content in OPENAI.items()}
     | {"Financial/cards.txt": PRIVATE, "report.html": PRIVATE},
