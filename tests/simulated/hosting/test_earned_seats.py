@@ -291,12 +291,13 @@ async def test_strangers_fill_the_quorum_without_a_node_that_audits(run):
     assert run.strangers == {"a", "b", "c"}
 
 
-@in_a_run(founders=0, quorum=3)
+@in_a_run(founders=0, auditor_role="member", quorum=3)
 async def test_an_observer_that_has_caught_up_keeps_no_stranger_out_of_the_quorum(run):
-    run.inside.add("auditor")  # Its record says "joining".
-    await asyncio.sleep(10)
-    run.inside.remove("auditor")
-    run.observing.add("auditor")
+    run.start("observer", run.private, role="observer")
+    run.inside.add("observer")  # Its record says "joining".
+    await asyncio.sleep(30)
+    run.inside.remove("observer")
+    run.observing.add("observer")
     await line_up(run, "a", "b", "c", "d")
     assert run.strangers == {"a", "b", "c"}
 
