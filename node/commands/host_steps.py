@@ -25,7 +25,7 @@ from atoll.node.hosting.summary import paragraphs
 from atoll.node.hub.login import expiry_warning
 from atoll.node.monitor.command_warnings import hand_over, print_warning
 from atoll.node.monitor.terminal import wrap
-from atoll.node.runtime.stay_awake import staying_awake
+from atoll.node.runtime.duties.stay_awake import staying_awake
 from atoll.protocol.base import child_process
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.printable import harmless, repair_text

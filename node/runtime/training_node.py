@@ -31,6 +31,7 @@ from atoll.protocol.wire.address import RunAddress
 from .auditing.duty import NodeDuty
 from .checks.preflight import has_to_compile, prepare
 from .checks.resources import Holdings, check_resources
+from .duties.stay_awake import staying_awake
 from .obstacles import MAX_RETRY_DELAY as MAX_RETRY_DELAY
 from .obstacles import RETRY_DELAY as RETRY_DELAY
 from .obstacles import Obstacle, keep_trying, obstacle_of, outlasting
@@ -40,7 +41,6 @@ from .peer_runner import run_peer, saving_every
 from .rest import Rest, Resting
 from .session import Session, open_chain, started
 from .session_phases import export_base, final_state, follow
-from .stay_awake import staying_awake
 from .trainer_keeper import DataKeeper, TrainerKeeper
 
 

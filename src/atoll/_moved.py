@@ -170,14 +170,17 @@ MODULES = {
     "node.runtime.model_jobs.hub_access": "node.hub.writing",
     "node.runtime.model_jobs.hub_history": "node.hub.history",
     "node.runtime.model_jobs.repository": "node.hub.repository",
+    "node.runtime.peer_checks": "node.runtime.duties.unreachable",
     "node.runtime.peer_files": "node.runtime.checks.peer_files",
     "node.runtime.preflight": "node.runtime.checks.preflight",
+    "node.runtime.progress": "node.runtime.duties.progress",
     "node.runtime.resources": "node.runtime.checks.resources",
     "node.runtime.stage_box": "node.runtime.stages.stage_box",
     "node.runtime.stage_download": "node.runtime.remote_weights",
     "node.runtime.stage_follower": "node.runtime.model_follower",
     "node.runtime.stage_node": "node.runtime.stages.stage_node",
     "node.runtime.stage_session": "node.runtime.session",
+    "node.runtime.stay_awake": "node.runtime.duties.stay_awake",
     "node.session": "node.runtime.session",
     "node.sharedmem": "node.islands.shared_memory",
     "node.sparse_torch": "node.islands.encoding.sparse_torch",
@@ -441,6 +444,9 @@ NAMES: dict[str, dict[str, str]] = {
     "node.islands.supervisor": _LIMITS,
     "node.monitor.clipping": {"RecentClipping": "monitoring.follower:Follower"},
     "node.organiser.stage_weights": {"join_stages": "node.organiser.exports.saved_weights:join_chains"},
+    "node.runtime.peer_checks": dict.fromkeys(
+        ("STARTING", "READ_EVERY", "IdentityCheck"), "node.runtime.duties.identity"
+    ),
     "node.runtime.stage_download": {"download_stages": "node.runtime.remote_weights:download_model"},
     "node.runtime.stage_follower": {"StageFollower": "node.runtime.model_follower:ModelFollower"},
     "node.runtime.stage_session": {

@@ -17,7 +17,7 @@ import runpy
 
 runpy.run_path({file!r})["hide"](setattr, delattr)
 
-from atoll.node.runtime import stay_awake
+from atoll.node.runtime.duties import stay_awake
 
 stay_awake.CAFFEINATE = {caffeinate!r}
 """

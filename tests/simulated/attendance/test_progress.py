@@ -14,7 +14,8 @@ from atoll.monitoring.poller import Poller
 from atoll.monitoring.service import describe_run
 from atoll.node.monitor.wording.lines import Wording
 from atoll.node.organiser.steering.changes import Change
-from atoll.node.runtime.progress import FORECAST_EVERY, ProgressReporter
+from atoll.node.runtime.duties import forecast
+from atoll.node.runtime.duties.progress import ProgressReporter
 from atoll.protocol.watch.outlook import Outlook, serve_outlook
 
 from ..steered import SIGNER
@@ -84,13 +85,13 @@ def test_a_node_takes_the_time_left_from_the_servers_forecast_of_its_phase():
             event=lambda _, **fields: event.update(fields),
         )
         reporter = ProgressReporter(session)
-        following = asyncio.create_task(reporter.follow_forecast())
+        following = asyncio.create_task(forecast.run(SimpleNamespace(session=session, reporter=reporter)))
         await asyncio.sleep(5)
         reporter.tell([peer])
         assert event["eta"] == pytest.approx(89_995, abs=1)
         assert event["run_tokens"] == peer.replica.position.tokens > 0
         outlook = Outlook(phase=1, time=100.0, end=90_100.0)
-        await asyncio.sleep(FORECAST_EVERY)
+        await asyncio.sleep(forecast.FORECAST_EVERY)
         reporter.tell([peer])
         following.cancel()
         assert (event["eta"], peer.finished) == (None, False)

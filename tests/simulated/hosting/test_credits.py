@@ -19,9 +19,10 @@ from atoll.node.models.config import read_model_table
 from atoll.node.monitor.wording.farewell import farewell
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.organiser.exports.saved_weights import read_weights
-from atoll.node.runtime import daemon, peer_runner
+from atoll.node.runtime import observer, peer_runner
 from atoll.node.runtime.checkpoint_command import CheckpointCommand, CommandOptions
 from atoll.node.runtime.contributors import whole_checkpoint
+from atoll.node.runtime.duties import divergence
 from atoll.node.runtime.options import ObserverOptions
 from atoll.protocol.base.event_log import EVENT_FILE, EventLog
 from atoll.protocol.base.units import format_count
@@ -230,7 +231,7 @@ def test_on_checkpoint_gets_a_credited_model_after_a_change_and_at_a_stop(make_r
         session.transport.is_relay_full = False
         address = RunAddress(run.manifest.run_id, [f"/ip4/127.0.0.1/tcp/9/p2p/{OWNER.peer_id}"])
         options = ObserverOptions(str(address), every=0)
-        await daemon._fetch_and_observe(session, options, Command(session, CommandOptions([], 4), []))
+        await observer.observe(session, options, Command(session, CommandOptions([], 4), []))
 
     async def main():
         await run.train(2)
@@ -242,9 +243,9 @@ def test_on_checkpoint_gets_a_credited_model_after_a_change_and_at_a_stop(make_r
         await run.start_from("stop", (await run.points()).bases)
         await observing
 
-    monkeypatch.setattr(daemon, "prepare", lambda *_: None)
+    monkeypatch.setattr(observer, "prepare", lambda *_: None)
     monkeypatch.setattr(peer_runner, "on_signals", lambda stop: contextlib.nullcontext())
-    for module in (daemon, peer_runner):
+    for module in (observer, divergence):
         monkeypatch.setattr(module, "aside", credit_keeper.aside)
     run.play(main)
     final = read_weights(run.folder)

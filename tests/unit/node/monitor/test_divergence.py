@@ -12,7 +12,7 @@ import pytest
 from atoll.node.monitor.divergence import GIVE_UP, NODE_REMEDY, RUN_REMEDY, DivergenceDetector
 from atoll.node.monitor.health import check_health
 from atoll.node.monitor.status import show_local
-from atoll.node.runtime import peer_runner
+from atoll.node.runtime.duties import divergence as duty
 from atoll.protocol.base.errors import NonFinite
 
 CURVES = json.loads(Path(__file__).with_name("curves.json").read_text())
@@ -183,8 +183,8 @@ def test_the_lowest_loss_outlasts_a_change_but_not_a_rewind_or_new_data(tmp_path
     old, new = (SimpleNamespace(data={"source": source}, stages=SimpleNamespace(count=1)) for source in data.split())
     first, phase = SimpleNamespace(number=0, manifest=old), SimpleNamespace(number=1, manifest=new, last_rewind=rewind)
     phase.line = [first, phase]
-    monkeypatch.setattr(peer_runner, "spec_of", lambda model: SimpleNamespace(vocabulary=256))
+    monkeypatch.setattr(duty, "spec_of", lambda model: SimpleNamespace(vocabulary=256))
     session = SimpleNamespace(folder=tmp_path, phase=phase, model=None, event=log)
-    detector = asyncio.run(peer_runner.divergence_detector(session))
+    detector = asyncio.run(duty.divergence_detector(session))
     feed(detector, [3.86] * 10)
     assert detector.is_diverged == is_kept

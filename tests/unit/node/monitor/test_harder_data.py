@@ -11,7 +11,7 @@ import pytest
 from atoll.node.data.samples import Batch
 from atoll.node.data.tokens.token_mix import BUCKETS, add_batch, stored_mix
 from atoll.node.monitor.divergence import ADAPTING_REPORTS
-from atoll.node.runtime import peer_runner
+from atoll.node.runtime.duties import divergence as duty
 
 EASY = np.frombuffer(b"the tide comes in and the tide goes out. " * 100, np.uint8)
 PROSE = np.frombuffer((Path(__file__).parents[4] / "LICENSE").read_bytes(), np.uint8)
@@ -37,7 +37,7 @@ class Node:
         run = SimpleNamespace(data=data, inner=lr, outer=0.7, stages=SimpleNamespace(count=stages))
         self.line.append(SimpleNamespace(number=len(self.line), manifest=run, last_rewind=0, line=self.line))
         session = SimpleNamespace(folder=self.folder, phase=self.line[-1], model=None, event=self.log)
-        self.detector = asyncio.run(peer_runner.divergence_detector(session))
+        self.detector = asyncio.run(duty.divergence_detector(session))
         self.mix = np.zeros(BUCKETS)
 
     def train(self, text, loss, steps=40):
@@ -53,7 +53,7 @@ class Node:
 
 @pytest.fixture
 def node(tmp_path, monkeypatch):
-    monkeypatch.setattr(peer_runner, "spec_of", lambda model: SimpleNamespace(vocabulary=256))
+    monkeypatch.setattr(duty, "spec_of", lambda model: SimpleNamespace(vocabulary=256))
     return Node(tmp_path)
 
 

@@ -17,7 +17,7 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, read_model_table
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.organiser.exports.saved_weights import read_weights
-from atoll.node.runtime import daemon, peer_runner, training_node
+from atoll.node.runtime import observer, peer_runner, training_node
 from atoll.node.runtime.options import NodeOptions
 from atoll.node.runtime.remote_weights import download_model
 from atoll.node.runtime.session import MANIFEST_FILE, Session, open_chains
@@ -135,7 +135,7 @@ def run(manifest, tmp_path, monkeypatch):
     async def inline(function):
         return function()
 
-    for module in ("daemon", "peer_runner", "model_download", "training_node"):
+    for module in ("observer", "duties.divergence", "model_download", "training_node"):
         monkeypatch.setattr(f"atoll.node.runtime.{module}.aside", inline)
     monkeypatch.setattr(peer_runner, "on_signals", lambda stop: contextlib.nullcontext())
     with contextlib.ExitStack() as stack:
@@ -247,13 +247,12 @@ def test_the_drift_waits_while_it_is_costly_and_never_stops_the_validation_loss(
             raise MemoryError("no room")
         return 0.25
 
-    monkeypatch.setattr(daemon, "prepare", lambda *_: None)
-    monkeypatch.setattr(daemon, "_evaluator", lambda *_: SimpleNamespace(ngrams=dict, loss=lambda _: 1.0, drift=drift))
+    evaluator = SimpleNamespace(loss=lambda _: 1.0, drift=drift)
     monkeypatch.setattr("atoll.node.runtime.model_jobs.side_work.SHARE_OF_TIME", 1e-15)
 
     async def work(session):
         async with open_chains(session, [], 30.0):
-            await daemon._observe(session, SimpleNamespace(device="cpu", every=1, name=""))
+            await observer.score_phase(session, SimpleNamespace(every=1, name=""), evaluator)
 
     async def main():
         run.train(slowest=0.12)
@@ -271,19 +270,18 @@ def test_the_drift_waits_while_it_is_costly_and_never_stops_the_validation_loss(
         assert logged("metrics", "values")[-1] == {"drift_from_base": 0.25}
 
 
-def test_an_observer_scores_the_whole_model_and_reports_the_slowest_chain(run, monkeypatch):
+def test_an_observer_scores_the_whole_model_and_reports_the_slowest_chain(run):
     scored = []
 
     def loss(params):
         scored.append(params.tobytes())
         return 1.0
 
-    monkeypatch.setattr(daemon, "prepare", lambda *_: None)
-    monkeypatch.setattr(daemon, "_evaluator", lambda *_: SimpleNamespace(ngrams=dict, loss=loss, drift=lambda _: None))
+    evaluator = SimpleNamespace(loss=loss, drift=lambda _: None)
 
     async def work(session):
         async with open_chains(session, [], 30.0):
-            await daemon._observe(session, SimpleNamespace(device="cpu", every=2, name=""))
+            await observer.score_phase(session, SimpleNamespace(every=2, name=""), evaluator)
 
     async def main():
         run.train(slowest=0.12)

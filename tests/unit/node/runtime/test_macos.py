@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from atoll.node.runtime import stay_awake
+from atoll.node.runtime.duties import stay_awake
 from atoll.protocol.base.file_lock import Claim, FileLock, LockHeld, is_locked
 from atoll.protocol.base.host_limits import available_memory
 from atoll.protocol.libp2p.peers import packet_size
@@ -60,10 +60,10 @@ def test_a_mac_stays_awake_until_the_run_is_over(tmp_path, monkeypatch):
     monkeypatch.setattr(stay_awake, "CAFFEINATE", like_a_mac.fake_caffeinate(tmp_path))
     monkeypatch.setattr(stay_awake, "LOOK_EVERY", 0.0)
 
-    def is_over():
-        return until("caffeinate", lambda: like_a_mac.caffeinate_calls(tmp_path), 30)
+    class Peer:
+        finished = property(lambda _: until("caffeinate", lambda: like_a_mac.caffeinate_calls(tmp_path), 30))
 
-    asyncio.run(stay_awake.stay_awake_until(is_over, pytest.fail))
+    asyncio.run(stay_awake.run(SimpleNamespace(is_training=True, peer=Peer(), warn=pytest.fail)))
     ((pid, words),) = like_a_mac.caffeinate_calls(tmp_path).items()
     assert words == ["-i", "-w", str(os.getpid())]
     assert not psutil.pid_exists(pid)

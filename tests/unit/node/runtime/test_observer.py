@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 from atoll.node.monitor.divergence import DivergenceDetector
-from atoll.node.runtime import daemon, obstacles, peer_runner
+from atoll.node.runtime import observer, obstacles, peer_runner
 from atoll.node.runtime.model_follower import ModelFollower
 from atoll.protocol.base.errors import DataUnavailable, ModelUnavailable, UsageError
 from atoll.protocol.pipeline.whole import WholeModel
@@ -27,13 +27,22 @@ def _detector(monkeypatch):
     async def detector(session):
         return DivergenceDetector(256, session.event)
 
-    monkeypatch.setattr(daemon, "divergence_detector", detector)
-    monkeypatch.setattr(daemon.Answering, "answer", lambda *_, **__: None)
+    monkeypatch.setattr(observer, "divergence_detector", detector)
+    monkeypatch.setattr(observer.Answering, "answer", lambda *_, **__: None)
+
+
+async def score_phase(evaluator, told):
+    manifest = SimpleNamespace(
+        outer_steps=2, is_elastic=False, round=SimpleNamespace(fragments=1), chains=[None], model={}
+    )
+    session = SimpleNamespace(manifest=manifest, event=lambda name, **_: told.append(name), chains=[None], folder=None)
+    async with asyncio.timeout(10):
+        await observer.score_phase(session, SimpleNamespace(every=1, name=""), evaluator)
 
 
 def test_an_observer_finds_out_whether_it_can_be_reached(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody has to dial it in a round; but a server of the DHT that answers nobody costs all who look something up."""
-    signature = inspect.signature(daemon.run_peer)
+    signature = inspect.signature(observer.run_peer)
     lived: list[dict[str, Any]] = []
 
     async def live(*arguments: Any, **named: Any) -> None:
@@ -43,19 +52,8 @@ def test_an_observer_finds_out_whether_it_can_be_reached(monkeypatch: pytest.Mon
         for work in bound.arguments["beside"]:
             work.close()
 
-    async def aside(work: Any) -> Any:
-        return SimpleNamespace(ngrams=dict) if work is not dict else {}
-
-    monkeypatch.setattr(daemon, "run_peer", live)
-    monkeypatch.setattr(daemon, "aside", aside)
-    monkeypatch.setattr(daemon, "started", lambda *_: None)
-    manifest = SimpleNamespace(
-        outer_steps=1, is_elastic=False, round=SimpleNamespace(fragments=1), chains=[None], model={}
-    )
-    manifest.state = SimpleNamespace(parameters=1)
-    session: Any = SimpleNamespace(manifest=manifest, event=lambda *_, **__: None, chains=[None], folder=None)
-    options: Any = SimpleNamespace(device="cpu", every=1, name="")
-    asyncio.run(daemon._observe(session, options))
+    monkeypatch.setattr(observer, "run_peer", live)
+    asyncio.run(score_phase(None, []))
     assert [call["ask"] for call in lived] == [True]
 
 
@@ -83,28 +81,12 @@ def test_an_observer_that_is_told_to_leave_after_the_run_scores_no_more(monkeypa
         await leaving
 
     monkeypatch.setattr(ModelFollower, "observe", live)
-    monkeypatch.setattr(daemon, "_evaluator", lambda *_: SimpleNamespace(ngrams=dict, loss=loss, drift=lambda _: None))
-    monkeypatch.setattr(daemon, "prepare", lambda *_: None)
-    monkeypatch.setattr(daemon, "started", lambda *_: None)
     told: list[str] = []
-    manifest = SimpleNamespace(
-        outer_steps=2, is_elastic=False, round=SimpleNamespace(fragments=1), chains=[None], model={}
-    )
-    manifest.state = SimpleNamespace(parameters=1)
-    session: Any = SimpleNamespace(
-        manifest=manifest, event=lambda name, **_: told.append(name), chains=[None], folder=None
-    )
-    options: Any = SimpleNamespace(device="cpu", every=1, name="")
-
-    async def run() -> None:
-        async with asyncio.timeout(10):
-            await daemon._observe(session, options)
-
     try:
-        asyncio.run(run())
+        asyncio.run(score_phase(SimpleNamespace(loss=loss, drift=lambda _: None), told))
     finally:
         go.set()
-    assert (len(scores), told) == (1, ["preparing", "ngrams"])
+    assert (len(scores), told) == (1, [])
 
 
 def test_an_observer_waits_for_a_setting_the_model_and_the_data_in_turn(monkeypatch):
@@ -128,11 +110,11 @@ def test_an_observer_waits_for_a_setting_the_model_and_the_data_in_turn(monkeypa
         "open_data": failing_once(DataUnavailable("deleted")),
         "follow": lambda session, run_phase, on_idle: run_phase(),
         "RunAddress": SimpleNamespace(parse=lambda text: SimpleNamespace(peer_ids=[])),
-        "_start_evaluator": lambda *_: asyncio.sleep(0),
-        "_observe": note,
+        "score_phase": note,
     }
     for name, value in replaced.items():
-        monkeypatch.setattr(daemon, name, value)
+        monkeypatch.setattr(observer, name, value)
+    monkeypatch.setattr(observer._Observer, "_start_evaluator", lambda _: asyncio.sleep(0))
     monkeypatch.setattr(obstacles, "RETRY_DELAY", 0.001)
     admission = SimpleNamespace(check=lambda: None)
     session: Any = SimpleNamespace(
@@ -141,5 +123,5 @@ def test_an_observer_waits_for_a_setting_the_model_and_the_data_in_turn(monkeypa
         transport=SimpleNamespace(admission=admission, bytes_sent=0, bytes_received=0, contacts=list),
     )  # fmt: skip
     options: Any = SimpleNamespace(caps=None, address="", timeout=1.0, every=1, data_cache=None)
-    asyncio.run(daemon._fetch_and_observe(session, options))
+    asyncio.run(observer.observe(session, options))
     assert [event["state"] for event in events] == ["blocked", "lacking the model", "lacking data", "", "working"]

@@ -18,7 +18,7 @@ from atoll.node.hosting.options import ServerOptions
 from atoll.node.hub import repository
 from atoll.node.models.export import save
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
-from atoll.node.runtime import daemon
+from atoll.node.runtime import observer as observing
 from atoll.node.runtime.contributors import whole_checkpoint
 from atoll.node.runtime.model_jobs import publisher
 from atoll.node.runtime.model_jobs.publisher import Publisher, PublishOptions
@@ -197,13 +197,13 @@ def test_an_upload_has_the_loss_of_its_own_step(hub, observer, monkeypatch, step
         if is_stopped:
             await on_idle(SimpleNamespace(state="stopped", outer_step=step))
         else:
-            await daemon._observe(session, options, jobs=[job])
+            await observing.score_phase(session, options, evaluator, [job])
 
+    evaluator = SimpleNamespace(loss=lambda _: 1.25, drift=lambda _: 0.75)
     replaced = {
         "follow": follow,
         "base_model": AsyncMock(return_value=observer.model(step)),
         "open_data": lambda *_: contextlib.nullcontext(),
-        "_start_evaluator": AsyncMock(return_value=SimpleNamespace(loss=lambda _: 1.25, drift=lambda _: 0.75)),
         "divergence_detector": AsyncMock(return_value=Mock()),
         "fetch_model_files": AsyncMock(),
         "RunAddress": SimpleNamespace(parse=lambda text: SimpleNamespace(peer_ids=[])),
@@ -211,14 +211,15 @@ def test_an_upload_has_the_loss_of_its_own_step(hub, observer, monkeypatch, step
         "_answering": Mock(),
     }
     for name, value in replaced.items():
-        monkeypatch.setattr(daemon, name, value)
-    monkeypatch.setattr(daemon.ModelFollower, "observe", observe)
+        monkeypatch.setattr(observing, name, value)
+    monkeypatch.setattr(observing._Observer, "_start_evaluator", AsyncMock(return_value=evaluator))
+    monkeypatch.setattr(observing.ModelFollower, "observe", observe)
     on_server = {"loss/validation": [(0, 5.0), (2, 4.0)]}
     monkeypatch.setattr("atoll.node.runtime.contributors.ask_results", AsyncMock(return_value=on_server))
     observer.chains = [None]
     options = SimpleNamespace(address="", timeout=1.0, every=100, data_cache=None, name="")
     job = Publisher(observer, PublishOptions(NAME, HOUR, 1), [])
-    asyncio.run(daemon._fetch_and_observe(observer, options, job))
+    asyncio.run(observing.observe(observer, options, job))
     assert f"5 (outer step 0) | 1.25 (outer step {step})" in hub.models[NAME]["README.md"].decode()
     assert f"0.75 (outer step {step})" in hub.models[NAME]["README.md"].decode()
 

@@ -16,6 +16,7 @@ import pytest
 from atoll.bootstrap.entry import load_run
 from atoll.node.runtime import exporter, peer_runner
 from atoll.node.runtime.daemon import saving_every
+from atoll.node.runtime.duties import reachability as duty
 from atoll.node.runtime.session import data_of
 from atoll.node.swarm.launch import text_of
 from atoll.protocol.base.errors import DataError, ManifestError, UsageError
@@ -144,12 +145,12 @@ def test_who_is_told_to_leave_waits_for_no_slow_disk(monkeypatch: pytest.MonkeyP
 
 
 def test_the_bootstrap_peer_of_a_listed_run_is_asked_whether_the_node_is_reachable(monkeypatch):
-    monkeypatch.setattr(peer_runner, "ReachabilityWatch", watch := Mock(return_value=AsyncMock()))
+    monkeypatch.setattr(duty, "ReachabilityWatch", watch := Mock(return_value=AsyncMock()))
     admits = {"member", "in my box"}.__contains__
     transport = SimpleNamespace(local_peers=["in my box"], admission=Admission(admits, ["bootstrap"]), passes=None)
-    transport.addresses = list
+    transport.addresses, transport.listening = list, Mock()
     session = SimpleNamespace(transport=transport, manifest=SimpleNamespace(admits=lambda peer, passes: admits(peer)))
-    asyncio.run(peer_runner._watch_reachability(session, [Mock()]))
+    asyncio.run(duty.run(SimpleNamespace(session=session, peers=[Mock()], asks_reachability=True)))
     asked = filter(watch.call_args.args[3], ["member", "in my box", "bootstrap", "stranger"])
     assert list(asked) == ["member", "bootstrap"]
 

@@ -17,10 +17,11 @@ from atoll.protocol.libp2p.peers.peer_cache import PeerBook
 from atoll.protocol.membership.names import NameBook
 from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.watch.credits import read_tallies
-from atoll.protocol.watch.outlook import Outlook, ask_outlook
+from atoll.protocol.watch.outlook import Outlook
 from atoll.protocol.wire.connection import is_circuit
 
-from .session import Session
+from ..session import Session
+from . import Running
 
 PROGRESS_EVERY = 1.0
 """Seconds between two ``progress`` events."""
@@ -28,12 +29,14 @@ IDLE = "waiting", "finished", "leaving"
 """The states in which the node does not train, and therefore reports a speed of zero."""
 CREDITS_WITHIN = 5.0
 """Seconds after a commit within which the state folder's credits include it."""
-FORECAST_EVERY = 60.0
-"""Seconds between two requests for the server's forecast."""
 RELAY_FULL = (
     "the run's relay is full, so other nodes behind NAT cannot reach this one; it keeps asking for a place. Forward a "
     "port (--listen 31337), or ask the organiser to add a server with `atoll host --join`"
 )
+
+
+async def run(running: Running) -> None:
+    await running.reporter.run(running.peers)
 
 
 class UseOfTime:
@@ -67,8 +70,8 @@ class ProgressReporter:
         self._was_relay_full = False
         self._credit: dict[str, float] = {}
         self._changed_at = session.transport.now()
-        self._outlook: Outlook | None = None
-        self._outlook_at = 0.0
+        self.outlook: Outlook | None = None
+        self.outlook_at = 0.0
 
     def on_event(self, event: str, fields: Mapping[str, Any]) -> None:
         """Take note of an event of the first peer."""
@@ -108,18 +111,6 @@ class ProgressReporter:
                 await self._read_credit()
             await asyncio.sleep(PROGRESS_EVERY)
 
-    async def follow_forecast(self) -> None:
-        """Keep asking the run's server for its forecast, which knows the nights and the date, until cancelled."""
-        session = self._session
-        if session.steering is None:
-            return
-        gossip = session.steering.follower.gossip
-        while True:
-            outlook = await ask_outlook(gossip.transport, gossip.bootstrap)
-            self._outlook = outlook if outlook is not None and outlook.phase == session.manifest.phase else None
-            self._outlook_at = session.transport.now()
-            await asyncio.sleep(FORECAST_EVERY)
-
     async def _read_credit(self) -> None:
         """Read the tokens of this node or its box as on the leaderboard, where a token counts once for each stage."""
         session = self._session
@@ -136,10 +127,10 @@ class ProgressReporter:
         """Estimate the seconds until the run's last outer step, by the server's forecast or else the recent steps."""
         if peer.finished:
             return None
-        outlook = self._outlook
+        outlook = self.outlook
         if outlook is not None and outlook.end is not None:
             is_stalled = self._lacks_quorum and outlook.resumes_at is None
-            left = outlook.end - outlook.time - (peer.transport.now() - self._outlook_at)
+            left = outlook.end - outlook.time - (peer.transport.now() - self.outlook_at)
             if left > 0 and not is_stalled:
                 return round(left, 1)
         if len(self._steps) < 2:

@@ -1,13 +1,13 @@
 """Keeps a Mac from going to sleep, which it does when nobody uses it, however busy it is."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+
+from . import Running
 
 CAFFEINATE = "/usr/bin/caffeinate" if sys.platform == "darwin" else None
 LOOK_EVERY = 1.0
@@ -28,8 +28,8 @@ def staying_awake(on_warning: Callable[[str], None]) -> Iterator[None]:
         yield
 
 
-async def stay_awake_until(is_over: Callable[[], bool], on_warning: Callable[[str], None]) -> None:
-    """Do :func:`staying_awake` until ``is_over`` returns true, or the task is cancelled."""
-    with staying_awake(on_warning):
-        while CAFFEINATE is not None and not is_over():  # noqa: ASYNC110 - the condition has no event
-            await asyncio.sleep(LOOK_EVERY)
+async def run(running: Running) -> None:
+    if running.is_training:
+        with staying_awake(running.warn):
+            while CAFFEINATE is not None and not running.peer.finished:  # noqa: ASYNC110 - the condition has no event
+                await asyncio.sleep(LOOK_EVERY)

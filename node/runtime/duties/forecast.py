@@ -1,0 +1,22 @@
+"""Keeps asking the server of a steerable run for its forecast, which knows the nights and the date."""
+
+import asyncio
+
+from atoll.protocol.watch.outlook import ask_outlook
+
+from . import Running
+
+FORECAST_EVERY = 60.0
+"""Seconds between two requests for the server's forecast."""
+
+
+async def run(running: Running) -> None:
+    session = running.session
+    if session.steering is None:
+        return
+    gossip = session.steering.follower.gossip
+    while True:
+        outlook = await ask_outlook(gossip.transport, gossip.bootstrap)
+        running.reporter.outlook = outlook if outlook is not None and outlook.phase == session.manifest.phase else None
+        running.reporter.outlook_at = session.transport.now()
+        await asyncio.sleep(FORECAST_EVERY)
