@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import zip_longest
 from typing import Any
 
@@ -88,137 +88,58 @@ def describe(event: dict[str, Any], of: Any = None) -> str | None:
         of: The run's total number of outer steps, from the node's ``start`` event.
     """
     kind = event["event"]
-    if kind == "looking":
-        at = event.get("at") or []
-        return f"looking for run {short(event.get('run'))} at {', '.join(map(str, at)) or '?'}"
-    if kind == "unreached":
-        return in_words(event.get("reasons") or {})
-    if kind == "start":
-        return (
-            f"{event.get('name') or 'node'} starts: peer {event.get('peer')}, run {short(event.get('run'))}, "
-            f"device {event.get('device', '?')}"
-        )
-    if kind == "state":
-        reason = event.get("reason")
-        means = f"; {BELOW_QUORUM}" if below_quorum(event) else ""
-        return f"now {event.get('state')}" + (f": {reason}{means}" if reason else "")
-    if kind == "rest":
-        return _describe_rest(event)
-    if kind == "resources":
-        memory, disk = (human_bytes(event.get(name) or 0) for name in ("memory", "disk"))
-        where = "; the run's state is kept on disk" if event.get("offload") == "disk" else ""
-        return f"this node needs about {memory} of RAM and up to {disk} of disk space{where}"
-    if kind == "web":
-        return f"watch the run at {event.get('url')}"
-    if kind == "resumed":
-        return f"resuming from {outer_step(event, of)} in the state folder"
-    if kind in DOWNLOADS:
-        return describe_download(event)
-    if kind == "link":
-        return describe_link(event)
-    if kind == "offline":
-        if not event.get("reason"):
-            return "this node is online again"
-        if_moved = "also if the run's page shows a new address" if event.get("follows_page") else IF_MOVED
-        return f"{OFFLINE}: {event['reason']}; {WHILE_OFFLINE}, {if_moved}"
-    if kind == "published":
-        return f"{outer_step(event, of)}: uploaded to {event.get('url')}"
-    if kind == "metrics":
-        values = ", ".join(_metric(event["values"], name) for name in event.get("values") or ())
-        return f"{outer_step(event, of)}: {values}" if values else None
-    if kind == "trainer" and (event.get("memory_free") or event.get("compiled")):
-        return _fitted(event)
-    if kind == "compiled":
-        return f"the model now trains compiled, and a pass is {_number(event, 'speedup', '.2f')} times as fast"
-    if kind == "compiling" and event.get("background"):
-        return "the model is being compiled in the background while it trains; --no-compile skips that"
-    if kind == "compiling":
-        return "the trainer is compiling the model, which takes minutes the first time; --no-compile skips that"
-    if kind == "reading":
-        return f"the trainer is reading {_number(event, 'bytes', '.3g')} bytes of text before it starts"
-    if kind == "island":
-        return str(event.get("message"))
-    if kind == "ended":
-        return (
-            f"the trainer {'hung' if event.get('hung') else 'exited'} and is being restarted; lost: "
-            f"{event.get('lost_steps', '?')} inner steps ({event.get('lost_tokens', '?')} tokens), "
-            f"{event.get('lost_units', '?')} samples"
-        )
-    if kind == "stage":
-        return (
-            f"this node holds stage {event.get('stage')} of the stages 0 to {int(event.get('stages') or 1) - 1}, with "
-            f"{_number(event, 'parameters', ',')} parameters"
-        )
-    if kind == "box":
-        placed = zip(event.get("stages") or [], event.get("devices") or [], strict=False)
-        return f"this box runs one node for each device: {', '.join(f'stage {n} on {device}' for n, device in placed)}"
-    if kind == "lane":
-        return f"in a lane: {' > '.join(map(short, event.get('members') or []))}"
-    if kind == "lane_broken":
-        return f"the lane has lost {short(event.get('from'))} ({event.get('reason')}); forming a new one"
-    if kind == "no_lane":
-        return f"not in a lane: {event.get('reason')}"
-    if kind == "seal":
-        members = event.get("members") or []
-        return (
-            f"round {event.get('round')}: in a group of {len(members)}, led by {short(event.get('coordinator'))}, "
-            f"deadline {_number(event, 'deadline', '.0f')} s"
-        )
-    if kind == "helped":
-        return f"round {event.get('round')}: averaged {_number(event, 'share', '.0%')} for {event.get('members')} nodes"
-    if kind == "void":
-        reason = f" ({event['reason']})" if event.get("reason") else ""
-        return f"round {event.get('round')}: aborted{reason}; each node keeps its work for the next round"
-    if kind == "commit":
-        return _describe_commit(event, of)
-    if kind == "resync":
-        return describe_resync(event, of)
-    if kind == "evaluation":
-        return f"{outer_step(event, of)}: held-out loss {_number(event, 'val_loss', '.4f')}"
-    if kind == "refused":
-        return f"refused {short(event.get('from'))} ({event.get('fault', 'hostile')}): {event.get('reason')}"
-    if kind == "lie":
-        return f"round {event.get('round')}: {short(event.get('from'))} has sent a false average: {event.get('reason')}"
-    if kind == "audit":
-        return _describe_audit(event, of)
-    if kind == "audited":
-        return _describe_audited(event)
-    if kind == "queued":
-        return _describe_place(event)
-    if kind == "seat":
-        change = "gets a" if event.get("held") else "loses its"
-        return f"{short(event.get('from'))} {change} seat: {event.get('reason')}"
-    if kind == "ticket":
-        if float(event.get("expires") or 0) >= LATEST:
-            return f"admitted with ticket {event.get('ticket')}"
-        days = (float(event.get("expires") or 0) - float(event.get("t") or 0)) / 86400
-        left = f"{days:.0f} days" if days >= 2 else f"{24 * days:.1f} hours"
-        return f"admitted with ticket {event.get('ticket')}, which expires in {left}"
-    if kind == "anchor":
-        held = event.get("held")
-        where = ""
-        if held:
-            where = ", which is in this peer's chain"
-        elif held is not None:
-            where = ", which is not in this peer's chain (yet)"
-        return f"the organiser anchors commit {short(event.get('commit'))}, {outer_step(event, of)}{where}"
-    if kind == "phase":
-        return describe_phase(event)
-    if kind == "announcement":
-        return describe_announcement(event)
-    if kind == "reachable":
-        return describe_reachable(event)
-    if kind == "unreachable":
-        return describe_unreachable(event)
-    if kind == "diverged":
-        return describe_divergence(event)
-    if kind == "recovered":
-        return f"{outer_step(event, of)}: training has recovered from its divergence"
-    if kind == "warning" and not event.get("for_organiser"):
-        return f"warning: {event.get('message')}"
-    if kind == "exit":
-        return f"exiting: {event.get('reason') or 'done'}"
-    return None
+    if kind in _LINES_WITH_STEP:
+        return _LINES_WITH_STEP[kind](event, of)
+    return _LINES[kind](event) if kind in _LINES else None
+
+
+def _describe_state(event: dict[str, Any]) -> str:
+    reason = event.get("reason")
+    means = f"; {BELOW_QUORUM}" if below_quorum(event) else ""
+    return f"now {event.get('state')}" + (f": {reason}{means}" if reason else "")
+
+
+def _describe_resources(event: dict[str, Any]) -> str:
+    memory, disk = (human_bytes(event.get(name) or 0) for name in ("memory", "disk"))
+    where = "; the run's state is kept on disk" if event.get("offload") == "disk" else ""
+    return f"this node needs about {memory} of RAM and up to {disk} of disk space{where}"
+
+
+def _describe_offline(event: dict[str, Any]) -> str:
+    if not event.get("reason"):
+        return "this node is online again"
+    if_moved = "also if the run's page shows a new address" if event.get("follows_page") else IF_MOVED
+    return f"{OFFLINE}: {event['reason']}; {WHILE_OFFLINE}, {if_moved}"
+
+
+def _describe_metrics(event: dict[str, Any], of: Any) -> str | None:
+    values = ", ".join(_metric(event["values"], name) for name in event.get("values") or ())
+    return f"{outer_step(event, of)}: {values}" if values else None
+
+
+def _describe_box(event: dict[str, Any]) -> str:
+    placed = zip(event.get("stages") or [], event.get("devices") or [], strict=False)
+    return f"this box runs one node for each device: {', '.join(f'stage {n} on {device}' for n, device in placed)}"
+
+
+def _describe_void(event: dict[str, Any]) -> str:
+    reason = f" ({event['reason']})" if event.get("reason") else ""
+    return f"round {event.get('round')}: aborted{reason}; each node keeps its work for the next round"
+
+
+def _describe_ticket(event: dict[str, Any]) -> str:
+    if float(event.get("expires") or 0) >= LATEST:
+        return f"admitted with ticket {event.get('ticket')}"
+    days = (float(event.get("expires") or 0) - float(event.get("t") or 0)) / 86400
+    left = f"{days:.0f} days" if days >= 2 else f"{24 * days:.1f} hours"
+    return f"admitted with ticket {event.get('ticket')}, which expires in {left}"
+
+
+def _describe_anchor(event: dict[str, Any], of: Any) -> str:
+    line = f"the organiser anchors commit {short(event.get('commit'))}, {outer_step(event, of)}"
+    if event.get("held") is None:
+        return line
+    return line + (", which is in this peer's chain" if event["held"] else ", which is not in this peer's chain (yet)")
 
 
 def _describe_place(event: dict[str, Any]) -> str:
@@ -455,3 +376,95 @@ def describe_use(event: dict[str, Any]) -> str:
         return ""
     trained, held, waited = (f"{100 * part / total:.0f} %" for part in seconds)
     return f"of {total:.0f} s: {trained} training, {held} paused for rounds, {waited} without samples"
+
+
+_LINES: dict[str, Callable[[dict[str, Any]], str | None]] = {
+    # Starting and ending
+    "looking": lambda event: (
+        f"looking for run {short(event.get('run'))} at {', '.join(map(str, event.get('at') or [])) or '?'}"
+    ),
+    "unreached": lambda event: in_words(event.get("reasons") or {}),
+    "start": lambda event: (
+        f"{event.get('name') or 'node'} starts: peer {event.get('peer')}, run {short(event.get('run'))}, "
+        f"device {event.get('device', '?')}"
+    ),
+    "resources": _describe_resources,
+    "web": lambda event: f"watch the run at {event.get('url')}",
+    "state": _describe_state,
+    "rest": _describe_rest,
+    "warning": lambda event: None if event.get("for_organiser") else f"warning: {event.get('message')}",
+    "exit": lambda event: f"exiting: {event.get('reason') or 'done'}",
+    # The network
+    **dict.fromkeys(DOWNLOADS, describe_download),
+    "link": describe_link,
+    "offline": _describe_offline,
+    "reachable": describe_reachable,
+    "unreachable": describe_unreachable,
+    # The trainer
+    "trainer": lambda event: _fitted(event) if event.get("memory_free") or event.get("compiled") else None,
+    "compiling": lambda event: (
+        "the model is being compiled in the background while it trains; --no-compile skips that"
+        if event.get("background")
+        else "the trainer is compiling the model, which takes minutes the first time; --no-compile skips that"
+    ),
+    "compiled": lambda event: (
+        f"the model now trains compiled, and a pass is {_number(event, 'speedup', '.2f')} times as fast"
+    ),
+    "reading": lambda event: f"the trainer is reading {_number(event, 'bytes', '.3g')} bytes of text before it starts",
+    "island": lambda event: str(event.get("message")),
+    "ended": lambda event: (
+        f"the trainer {'hung' if event.get('hung') else 'exited'} and is being restarted; lost: "
+        f"{event.get('lost_steps', '?')} inner steps ({event.get('lost_tokens', '?')} tokens), "
+        f"{event.get('lost_units', '?')} samples"
+    ),
+    "diverged": describe_divergence,
+    # Stages
+    "stage": lambda event: (
+        f"this node holds stage {event.get('stage')} of the stages 0 to {int(event.get('stages') or 1) - 1}, with "
+        f"{_number(event, 'parameters', ',')} parameters"
+    ),
+    "box": _describe_box,
+    "lane": lambda event: f"in a lane: {' > '.join(map(short, event.get('members') or []))}",
+    "lane_broken": lambda event: (
+        f"the lane has lost {short(event.get('from'))} ({event.get('reason')}); forming a new one"
+    ),
+    "no_lane": lambda event: f"not in a lane: {event.get('reason')}",
+    # Rounds
+    "seal": lambda event: (
+        f"round {event.get('round')}: in a group of {len(event.get('members') or [])}, "
+        f"led by {short(event.get('coordinator'))}, deadline {_number(event, 'deadline', '.0f')} s"
+    ),
+    "helped": lambda event: (
+        f"round {event.get('round')}: averaged {_number(event, 'share', '.0%')} for {event.get('members')} nodes"
+    ),
+    "void": _describe_void,
+    "lie": lambda event: (
+        f"round {event.get('round')}: {short(event.get('from'))} has sent a false average: {event.get('reason')}"
+    ),
+    # Admission and the organiser
+    "refused": lambda event: (
+        f"refused {short(event.get('from'))} ({event.get('fault', 'hostile')}): {event.get('reason')}"
+    ),
+    "queued": _describe_place,
+    "seat": lambda event: (
+        f"{short(event.get('from'))} {'gets a' if event.get('held') else 'loses its'} seat: {event.get('reason')}"
+    ),
+    "ticket": _describe_ticket,
+    "audited": _describe_audited,
+    "phase": describe_phase,
+    "announcement": describe_announcement,
+}
+"""The line for each kind of event."""
+
+_LINES_WITH_STEP: dict[str, Callable[[dict[str, Any], Any], str | None]] = {
+    "resumed": lambda event, of: f"resuming from {outer_step(event, of)} in the state folder",
+    "commit": _describe_commit,
+    "resync": describe_resync,
+    "published": lambda event, of: f"{outer_step(event, of)}: uploaded to {event.get('url')}",
+    "metrics": _describe_metrics,
+    "evaluation": lambda event, of: f"{outer_step(event, of)}: held-out loss {_number(event, 'val_loss', '.4f')}",
+    "recovered": lambda event, of: f"{outer_step(event, of)}: training has recovered from its divergence",
+    "audit": _describe_audit,
+    "anchor": _describe_anchor,
+}
+"""The same for lines that also need the run's total number of outer steps."""
