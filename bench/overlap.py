@@ -209,9 +209,28 @@ def run_of(options: Mapping[str, Any]) -> Manifest:
     )  # fmt: skip
 
 
-async def _peer(connection: Connection, index: int, options: dict[str, Any]) -> None:
+async def _start_trainer(manifest: Manifest, options: dict[str, Any]) -> Watched:
     from atoll.node.islands.encoding.device_encoder import coding_of
     from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+
+    coding, why = coding_of(manifest, options["encode"], options["device"])
+    if why:
+        print(f"contributions are encoded on the host: {why}", file=sys.stderr, flush=True)
+    trainer = await Watched.start(
+        ModelConfig.from_table(manifest.model), DataConfig.from_table(manifest.data),
+        InnerConfig.from_table(manifest.inner), options["steps"], options["rounds"], device=options["device"],
+        threads=1, overlap=True, fragments=options["fragments"], coding=coding,
+    )  # fmt: skip
+    assert isinstance(trainer, Watched)
+    trainer.watch_commits()
+    if options["bind"]:
+        for thread in os.listdir(f"/proc/{trainer.pid}/task"):
+            os.sched_setaffinity(int(thread), options["bind"][:1])
+    return trainer
+
+
+async def _peer(connection: Connection, index: int, options: dict[str, Any]) -> None:
+    from atoll.node.models.config import ModelConfig
     from atoll.node.models.tensor_specs import tensor_specs
     from atoll.protocol.codecs import kernels
     from atoll.protocol.diloco.initial_weights import theta0
@@ -221,7 +240,6 @@ async def _peer(connection: Connection, index: int, options: dict[str, Any]) -> 
     from atoll.protocol.wire.identity import load_or_create_identity
     from atoll.protocol.wire.peer_records import RecordGate
 
-    steps = options["steps"]
     manifest = run_of(options)
     kernels.warm_up()
     model = ModelConfig.from_table(manifest.model)
@@ -240,22 +258,9 @@ async def _peer(connection: Connection, index: int, options: dict[str, Any]) -> 
         if index and transport.daemon_pid:
             give_way(transport.daemon_pid)
         connection.send((True, [f"{address}/p2p/{transport.peer_id}" for address in transport.addresses()]))
-        island: Watched | Idle = Idle(layout.parameters, steps)
+        island: Watched | Idle = Idle(layout.parameters, options["steps"])
         if index == 0:
-            coding, why = coding_of(manifest, options["encode"], options["device"])
-            if why:
-                print(f"contributions are encoded on the host: {why}", file=sys.stderr, flush=True)
-            trainer = await Watched.start(
-                model, DataConfig.from_table(manifest.data), InnerConfig.from_table(manifest.inner), steps,
-                options["rounds"], device=options["device"], threads=1, overlap=True,
-                fragments=options["fragments"], coding=coding,
-            )  # fmt: skip
-            assert isinstance(trainer, Watched)
-            trainer.watch_commits()
-            island = trainer
-            if options["bind"]:
-                for thread in os.listdir(f"/proc/{trainer.pid}/task"):
-                    os.sched_setaffinity(int(thread), options["bind"][:1])
+            island = trainer = await _start_trainer(manifest, options)
             if trainer.device == "cpu":
                 transport.use_threads(min((os.cpu_count() or 1) - trainer.threads, 2))  # as a node does
         store = Store.open(folder / "store", manifest.run_id, layout)

@@ -60,6 +60,23 @@ def _is_restart(path: Path, phase: dict[str, Any]) -> bool:
     return any(event.get("phase") == phase.get("phase") for event in islice(events_backwards(path, "phase"), 1, 2))
 
 
+def _last_step_of(state: Path, follows: bool) -> float | None:
+    """Return the time of the last outer step that counts for a peer's health, if there is one."""
+    path = state / EVENT_FILE
+    if follows:
+        stages = [int(name) for one in state.glob("stage-*") if (name := one.name[6:]).isdecimal()]
+        steps = (last_step_time(path, with_own_work=False, stage=stage) for stage in stages or (None,))
+        return min(steps, key=lambda at: at or 0.0)
+    # The first node of a box may be a spare while the others train.
+    logs = [path, *state.glob(f"node-[0-9]*/{EVENT_FILE}")]
+    return max((last_step_time(log, with_own_work=True) for log in logs), key=lambda at: at or 0.0)
+
+
+def _conclude(healthy: bool, text: str) -> int:
+    print(f"{'healthy' if healthy else 'unhealthy'}: {text}")
+    return 0 if healthy else 1
+
+
 def check_health(state: Path, max_age: float, *, as_json: bool) -> int:
     """Print whether a local peer is healthy, and return 0 if it is and 1 otherwise.
 
@@ -83,12 +100,7 @@ def check_health(state: Path, max_age: float, *, as_json: bool) -> int:
     alone = Alone(0) if latest is None else lone_commits(path, now)
     apart = None if alone.since is None else max(0.0, now - alone.since)
     follows = newest.get("state") in FOLLOWERS
-    stages = [int(name) for one in state.glob("stage-*") if follows and (name := one.name[6:]).isdecimal()]
-    steps = (last_step_time(path, with_own_work=not follows, stage=stage) for stage in stages or (None,))
-    stepped = None if latest is None else min(steps, key=lambda at: at or 0.0)
-    if latest is not None and not follows:  # The first node of a box may be a spare while the others train.
-        others = (last_step_time(log, with_own_work=True) for log in state.glob(f"node-[0-9]*/{EVENT_FILE}"))
-        stepped = max([stepped, *others], key=lambda at: at or 0.0)
+    stepped = None if latest is None else _last_step_of(state, follows)
     step_age = None if stepped is None else max(0.0, now - stepped)
     is_new = bool(phase) and now - _time_of(phase) <= max_age and not _is_restart(path, phase)
     has_rested = rest.get("event") == "rest" and now - _time_of(rest) <= max_age
@@ -110,13 +122,11 @@ def check_health(state: Path, max_age: float, *, as_json: bool) -> int:
     if as_json:
         fields = {"healthy": healthy, "head_age": age, "max_age": max_age, "below_quorum": lacking}
         fields |= {"finished": is_finished, "step_age": step_age, "diverged": bool(divergence), "paused": is_paused}
-        fields["offline"] = bool(offline)
-        print(json.dumps({**fields, "lone_commits": alone.commits, "apart": apart}))
+        print(json.dumps({**fields, "offline": bool(offline), "lone_commits": alone.commits, "apart": apart}))
         return 0 if healthy else 1
     if is_queued:
         text = f"{max(0.0, now - _time_of(entry)):.0f} s ago, the node was {describe(entry)}"
-        print(f"{'healthy' if healthy else 'unhealthy'}: {printable(text)}")
-        return 0 if healthy else 1
+        return _conclude(healthy, printable(text))
     if rest.get("state"):
         text = printable(f"the node is {rest['state']}, and was alive {alive:.0f} s ago: {rest.get('reason')}")
     elif over:
@@ -139,5 +149,4 @@ def check_health(state: Path, max_age: float, *, as_json: bool) -> int:
         text += f"; {OFFLINE}: {printable(offline)}"
     elif lacking:
         text += f"; {printable(str(told['reason']))}"
-    print(f"{'healthy' if healthy else 'unhealthy'}: {text}")
-    return 0 if healthy else 1
+    return _conclude(healthy, text)

@@ -97,7 +97,7 @@ def bytes_per_parameter(codec: str, members: int) -> tuple[float, float]:
     return contribution / _SAMPLE, average / _SAMPLE
 
 
-def predict_round(
+def predict_round(  # noqa: PLR0915 - one calculation, whose times and bytes share nearly all of their terms
     machines: Sequence[Machine],
     parameters: float,
     codec: str,

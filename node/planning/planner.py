@@ -294,23 +294,11 @@ def as_hosted(options: PlanOptions) -> PlanOptions:
 @remembering()
 def make_plan(options: PlanOptions) -> Plan:
     """Choose the settings of a run, and predict its speed. This writes nothing. Raises :class:`AtollError`."""
-    deadline = options.deadline
-    has_length = options.tokens is not None or options.epochs is not None or deadline is not None
-    has_usual_length = options.is_tuned and not has_length and "data.path" in options.given.values
-    if has_usual_length:
-        options = replace(options, epochs=TUNING_EPOCHS)
-    check_options(options)
-    options = options.with_tokenizer()
-    if deadline is not None and options.given.allows("inner.decay", DECAY_BY_DATE):
-        options = replace(options, given=options.given.with_defaults({"inner.decay": DECAY_BY_DATE}))
+    options, has_usual_length = _completed(options)
     given = resolved(options.given)
     rehearsing.check_wanted(given.values, given_settings.model_fields(given), given.model.stages or 1)
 
-    sizes = {"parameters": options.parameters, "layers": options.layers, "width": options.width}
-    shape = planned_shape(given, **sizes) if given.model.model else given_settings.shape(given, **sizes)
-    data = PlannedData(shape)
-    if options.is_data_known:
-        data = given_settings.with_data(given, shape, may_estimate=options.output is None)
+    data = _planned_data(options, given)
     if data.examples is not None:
         given = fine_tuning.without_old_batch(given, options.given)
     budgets = budgets_for(options, given, data.shape, data.epoch_tokens)
@@ -349,17 +337,11 @@ def make_plan(options: PlanOptions) -> Plan:
         if not notes.warnings:
             length_warnings = fine_tuning.length_warnings(steps)
     job = prediction.job
-    # While a round saturates a home's uplink, single TCP connections lose packets and stall for several seconds.
-    is_saturated = prediction.slowest_up <= HOME_UP and prediction.round.transfer > job.silence
-    if is_saturated and "round.silence" not in given.values:
-        silence = min(math.ceil(2 * prediction.round.transfer), HOME_SILENCE)
-        prediction = predict(replace(job, silence=silence), prediction.settings)
+    prediction = _with_silence(prediction, given)
     audits = plan_audits(prediction, given, _observer(options), options.audit) if prediction.fits else None
     if audits is not None and audits.auditor is not None:
         prediction = predict(replace(prediction.job, is_audited=True), prediction.settings)
-    remedy = report.REMEDY
-    if prediction.fits and flaws.shortfall(prediction) > 1:
-        remedy = budgets.remedy(prediction, deadline=deadline, epochs=options.epochs, has_tokens=bool(options.tokens))
+    remedy = _remedy(options, budgets, prediction)
 
     has_output = options.output is not None
     # A draft warns about its data itself.
@@ -377,6 +359,44 @@ def make_plan(options: PlanOptions) -> Plan:
     return replace(
         plan, expected=expected.machines, cautions=cautions, budget_cost=budget_cost, most_epochs=budgets.most_epochs
     )
+
+
+def _completed(options: PlanOptions) -> tuple[PlanOptions, bool]:
+    """Check the options and add their defaults. Also return whether a fine-tuning run has got the usual length."""
+    deadline = options.deadline
+    has_length = options.tokens is not None or options.epochs is not None or deadline is not None
+    has_usual_length = options.is_tuned and not has_length and "data.path" in options.given.values
+    if has_usual_length:
+        options = replace(options, epochs=TUNING_EPOCHS)
+    check_options(options)
+    options = options.with_tokenizer()
+    if deadline is not None and options.given.allows("inner.decay", DECAY_BY_DATE):
+        options = replace(options, given=options.given.with_defaults({"inner.decay": DECAY_BY_DATE}))
+    return options, has_usual_length
+
+
+def _planned_data(options: PlanOptions, given: RunSettings) -> PlannedData:
+    sizes = {"parameters": options.parameters, "layers": options.layers, "width": options.width}
+    shape = planned_shape(given, **sizes) if given.model.model else given_settings.shape(given, **sizes)
+    if options.is_data_known:
+        return given_settings.with_data(given, shape, may_estimate=options.output is None)
+    return PlannedData(shape)
+
+
+def _with_silence(prediction: Prediction, given: RunSettings) -> Prediction:
+    job = prediction.job
+    # While a round saturates a home's uplink, single TCP connections lose packets and stall for several seconds.
+    is_saturated = prediction.slowest_up <= HOME_UP and prediction.round.transfer > job.silence
+    if is_saturated and "round.silence" not in given.values:
+        silence = min(math.ceil(2 * prediction.round.transfer), HOME_SILENCE)
+        return predict(replace(job, silence=silence), prediction.settings)
+    return prediction
+
+
+def _remedy(options: PlanOptions, budgets: Budgets, found: Prediction) -> str:
+    if found.fits and flaws.shortfall(found) > 1:
+        return budgets.remedy(found, deadline=options.deadline, epochs=options.epochs, has_tokens=bool(options.tokens))
+    return report.REMEDY
 
 
 def _observer(options: PlanOptions) -> Observer:

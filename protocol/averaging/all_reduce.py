@@ -153,7 +153,7 @@ class Progress:
         return self.due == self.end
 
 
-async def exchange(
+async def exchange(  # noqa: PLR0915 - the two directions of one stream, which share its state
     stream: Stream,
     hello: Hello,
     roster_id: bytes,

@@ -277,7 +277,7 @@ class Replica:
 
         return lengthen
 
-    def apply(
+    def apply(  # noqa: PLR0915 - one outer step, whose writes to a chunk must be read in their order
         self,
         body: Body,
         commit_id: bytes,

@@ -48,6 +48,7 @@ from .step_report import StepReport, resume_clock, stop_clock
 if TYPE_CHECKING:
     from atoll.node.training.learner import Learner
 
+    from ..encoding.device_replica import DeviceReplica
     from ..shared_memory import Counters
 
 SETTLING_STEPS = 3
@@ -61,26 +62,57 @@ class Worker(BaseWorker):
 
     def __init__(self, setup: Setup, control: socket.socket, inbox: queue.SimpleQueue[ToChild]) -> None:
         super().__init__(setup, control)
-        import torch
-
-        from atoll.node.models.config import InnerConfig
-        from atoll.node.training.learner import Learner
         from atoll.node.training.optim import rate
         from atoll.node.training.passes.background import BackgroundTrial
-        from atoll.protocol.diloco.fragments import make_layout
 
-        from ..encoding import codecs_torch
-        from ..encoding.device_replica import DeviceReplica, side_stream
-        from .fitted import fit_trainer
+        from ..encoding.device_replica import side_stream
 
         self.inbox, self.rate = inbox, rate
-        spec, place, samples = self.spec, self.device, self.samples
-        assert samples is not None
         self.replica: DeviceReplica | None = None
         """The state needed for encoding on the device, or None if the host encodes."""
         self.loaded = False
         """Whether the weights have been loaded from the shared memory."""
         self.steps_taken = 0
+        note = self._build_learner(setup)
+        self.learner.token_mix = self.memory.token_mix
+        self.trial = BackgroundTrial(self.learner, self.announce_compiling)
+        self.spans: deque[tuple[int, int]] = deque()
+        self.leased = 0
+        self.share = 0.0
+        """The mean number of units in a step, or 0 for the manifest's batch."""
+        self.carried_fraction = 0.0
+        """The fraction of a unit that the steps so far have lacked."""
+        self.training = False
+        self.is_in_step = False
+        """Whether a step is in progress."""
+        self.step_limit: int | None = None
+        """The step count at which training pauses while a round is in flight."""
+        self.paused_since: float | None = None
+        """The time at which training paused at that limit or for a move."""
+        self.paused_seconds = 0.0
+        """Seconds for which training has paused since the last move, or since a snapshot taken without a step limit."""
+        self.outer_step = 0
+        self.resumed = False
+        """Whether this child has been told to train. Waiting before that is not attributed to rounds."""
+        self.has_had_order = False
+        """Whether an order has arrived. Until then, only the parent may write the counters."""
+        self.side_stream = side_stream(self.device)
+        self.announce(self.learner, self.replica is not None, note)
+
+    def _build_learner(self, setup: Setup) -> str:
+        """Set the learner, and the replica if the device encodes. Return why it cannot, if that was wanted."""
+        import torch
+
+        from atoll.node.models.config import InnerConfig
+        from atoll.node.training.learner import Learner
+        from atoll.protocol.diloco.fragments import make_layout
+
+        from ..encoding import codecs_torch
+        from ..encoding.device_replica import DeviceReplica
+        from .fitted import fit_trainer
+
+        spec, place, samples = self.spec, self.device, self.samples
+        assert samples is not None
         fit, no_room = (None, "") if setup.rank else fit_trainer(setup, spec, place, has_trained=self.has_trained)
 
         def learner(apart: bool) -> Learner:
@@ -120,30 +152,7 @@ class Worker(BaseWorker):
             torch.cuda.empty_cache()
         if self.replica is None:
             self.learner = learner(False)
-        self.learner.token_mix = self.memory.token_mix
-        self.trial = BackgroundTrial(self.learner, self.announce_compiling)
-        self.spans: deque[tuple[int, int]] = deque()
-        self.leased = 0
-        self.share = 0.0
-        """The mean number of units in a step, or 0 for the manifest's batch."""
-        self.carried_fraction = 0.0
-        """The fraction of a unit that the steps so far have lacked."""
-        self.training = False
-        self.is_in_step = False
-        """Whether a step is in progress."""
-        self.step_limit: int | None = None
-        """The step count at which training pauses while a round is in flight."""
-        self.paused_since: float | None = None
-        """The time at which training paused at that limit or for a move."""
-        self.paused_seconds = 0.0
-        """Seconds for which training has paused since the last move, or since a snapshot taken without a step limit."""
-        self.outer_step = 0
-        self.resumed = False
-        """Whether this child has been told to train. Waiting before that is not attributed to rounds."""
-        self.has_had_order = False
-        """Whether an order has arrived. Until then, only the parent may write the counters."""
-        self.side_stream = side_stream(place)
-        self.announce(self.learner, self.replica is not None, note)
+        return note
 
     @property
     def batch(self) -> int:

@@ -163,19 +163,7 @@ async def examine(
     add_shared(check_threads())
     if report.findings[-1].status == "error":
         return  # The other checks need threads themselves.
-    try:
-        # The test step would take memory from a running node.
-        report.survey = await aside(partial(survey_devices, None if is_running else options.device))
-    except AtollError as error:
-        report.add(Finding.of_error("device", error))
-    else:
-        for finding in check_devices(report.survey, options.device):
-            report.add(finding)
-        if options.precision is not None:
-            finding = check_precision(report.survey, options.device, options.precision)
-            report.add(finding)
-            if finding.status == "error":  # The later checks would only repeat it.
-                options = replace(options, precision=None)
+    options = await _survey(options, report, is_running)
     if options.device == "auto" and (lost := missing_gpu(options.device, folder, report.survey)) is not None:
         report.add(lost)
     cards = report.survey.usable(options.device)
@@ -211,14 +199,49 @@ async def examine(
     else:
         if may_use_cards:
             await examine_cards(None, options, report.survey, report.add)
-        free = shutil.disk_usage(nearest_existing(folder)).free
-        report.add(Finding("memory", "ok", f"{human_bytes(available_memory())} of RAM are available"))
-        report.add(Finding("disk", "ok", f"{human_bytes(free)} are free on the disk of {folder}"))
-        report.add(_check_clock_alone())
-        report.add(Finding("run", "skipped", "give a run's address to check its needs and the network"))
+        _check_without_run(folder, report)
     if unsharded is not None and not is_box:
         report.add(unsharded)
     kernels = folder if nearest_existing(folder) == folder.absolute() else None
+    await _check_arithmetic(kernels, report)
+    if cards and not may_use_cards:
+        why = "it would take memory from the running node" if is_running else "--no-self-test was given"
+        report.add(Finding("self-test", "skipped", why))
+    elif cards:
+        report.on_wait(f"testing {cards[0].device}, which takes about a minute")
+        for finding in await aside(partial(_test_device, cards[0].device)):
+            report.add(finding)
+    if benchmark:
+        await _measure(options, report, is_running, preset)
+
+
+async def _survey(options: NodeOptions, report: Report, is_running: bool) -> NodeOptions:
+    """Add the findings about the devices, and return the options without a precision that the device lacks."""
+    try:
+        # The test step would take memory from a running node.
+        report.survey = await aside(partial(survey_devices, None if is_running else options.device))
+    except AtollError as error:
+        report.add(Finding.of_error("device", error))
+    else:
+        for finding in check_devices(report.survey, options.device):
+            report.add(finding)
+        if options.precision is not None:
+            finding = check_precision(report.survey, options.device, options.precision)
+            report.add(finding)
+            if finding.status == "error":  # The later checks would only repeat it.
+                return replace(options, precision=None)
+    return options
+
+
+def _check_without_run(folder: Path, report: Report) -> None:
+    free = shutil.disk_usage(nearest_existing(folder)).free
+    report.add(Finding("memory", "ok", f"{human_bytes(available_memory())} of RAM are available"))
+    report.add(Finding("disk", "ok", f"{human_bytes(free)} are free on the disk of {folder}"))
+    report.add(_check_clock_alone())
+    report.add(Finding("run", "skipped", "give a run's address to check its needs and the network"))
+
+
+async def _check_arithmetic(kernels: Path | None, report: Report) -> None:
     if has_to_compile(kernels):
         report.on_wait("compiling kernels, which happens once per machine")
     try:
@@ -226,19 +249,15 @@ async def examine(
         report.add(Finding("arithmetic", "ok", "the outer step and the codecs give the same bits as on other peers"))
     except AtollError as error:
         report.add(Finding.of_error("arithmetic", error))
-    if cards and (is_running or not self_test):
-        why = "it would take memory from the running node" if is_running else "--no-self-test was given"
-        report.add(Finding("self-test", "skipped", why))
-    elif cards:
-        report.on_wait(f"testing {cards[0].device}, which takes about a minute")
-        for finding in await aside(partial(_test_device, cards[0].device)):
-            report.add(finding)
-    if benchmark and is_running:
+
+
+async def _measure(options: NodeOptions, report: Report, is_running: bool, preset: str | None) -> None:
+    if is_running:
         report.add(Finding("benchmark", "skipped", "it would take memory from the running node"))
-    elif benchmark:
-        chosen = DeviceOptions(options.compile, options.device_memory, precision=options.precision)
-        measure = partial(run_benchmark, options=chosen, threads=options.threads or None, on_wait=report.on_wait)
-        report.benchmark = await aside(partial(measure, report.survey, options.device, preset))
+        return
+    chosen = DeviceOptions(options.compile, options.device_memory, precision=options.precision)
+    measure = partial(run_benchmark, options=chosen, threads=options.threads or None, on_wait=report.on_wait)
+    report.benchmark = await aside(partial(measure, report.survey, options.device, preset))
 
 
 def _test_device(device: str) -> list[Finding]:
