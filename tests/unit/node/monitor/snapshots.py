@@ -1,13 +1,15 @@
-"""A status snapshot, and its output as a table and as JSON."""
+"""A status snapshot, its output as a table and as JSON, and what a node prints for events."""
 
 from __future__ import annotations
 
 import io
 import json
+import re
 from typing import Any
 
 from rich.console import Console
 
+from atoll.node.monitor.console import ConsoleEcho, LogStyle
 from atoll.node.monitor.run_client import Snapshot
 from atoll.node.monitor.status import render
 from atoll.protocol.base.event_log import missing
@@ -31,8 +33,22 @@ def snapshot() -> Snapshot:
     return Snapshot(RunAddress(bytes(32), [f"/ip4/127.0.0.1/tcp/9/p2p/{OTHER}"]), records, 1)
 
 
-def told(shown: Snapshot, now: float = 103.0, *, is_verbose: bool = False) -> tuple[str, dict[str, Any]]:
+def told(
+    shown: Snapshot, now: float = 103.0, *, is_verbose: bool = False, width: int = 200
+) -> tuple[str, dict[str, Any]]:
     """The table, and the JSON."""
     out = io.StringIO()
-    Console(file=out, width=200).print(render(shown, now, is_verbose=is_verbose))
+    Console(file=out, width=width).print(render(shown, now, is_verbose=is_verbose))
     return out.getvalue(), json.loads(json.dumps(shown.to_json(now)))
+
+
+def lines(timed, is_verbose=False, **console):
+    """Return what a node prints for pairs of time and event, without the time stamps."""
+    out, now = io.StringIO(), [0.0]
+    echo = ConsoleEcho(
+        LogStyle.plain, console=Console(file=out, **console), clock=lambda: now[0], is_verbose=is_verbose
+    )
+    for now[0], event in timed:
+        echo(event)
+    echo.close()
+    return [re.sub(r"^\d\d:\d\d:\d\d ", "", line) for line in out.getvalue().splitlines()]

@@ -1,7 +1,5 @@
 """What a node's terminal and ``atoll status`` say about downloads, slow links, credit and being offline."""
 
-import io
-import re
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -9,29 +7,19 @@ import pytest
 from msgspec.structs import asdict
 from msgspec.structs import replace as change
 from rich.cells import cell_len
-from rich.console import Console
 
 from atoll.node.commands import export
-from atoll.node.monitor.console import ConsoleEcho, LogStyle, describe_progress
+from atoll.node.monitor.console import describe_progress
 from atoll.node.monitor.offline import LASTS, OfflineDetector
 from atoll.node.monitor.status import _local_lines
 from atoll.node.monitor.transfers import LINK_EVERY
 from atoll.protocol.watch.links import Link
 from atoll.protocol.wire.peer_records import HelperRecord
 
-from .snapshots import MISSING, OTHER, PEER, snapshot, told
+from .snapshots import MISSING, OTHER, PEER, lines, snapshot, told
 
 SLOW = {"share": 0.4, "slow": True, "upload": 16e3, "needed_upload": 40e3, "download": 1e6, "needed_download": 40e3}
 CIRCUIT = [f"/ip4/127.0.0.1/tcp/9/p2p/{OTHER}/p2p-circuit"]
-
-
-def lines(timed, **console):
-    """Return what a node prints for pairs of time and event, without the time stamps."""
-    out, now = io.StringIO(), [0.0]
-    echo = ConsoleEcho(LogStyle.plain, console=Console(file=out, **console), clock=lambda: now[0])
-    for now[0], event in timed:
-        echo(event)
-    return [re.sub(r"^\d\d:\d\d:\d\d ", "", line) for line in out.getvalue().splitlines()]
 
 
 def test_a_resumed_download_shows_its_total_and_remaining_time_now_and_then():

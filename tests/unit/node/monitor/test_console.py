@@ -26,12 +26,12 @@ from atoll.node.monitor.console import (
     describe_use,
 )
 from atoll.node.monitor.run_client import Snapshot
-from atoll.node.monitor.status import BEGINS, CROWDED, _local_lines, render
+from atoll.node.monitor.status import BEGINS, CROWDED, _local_lines
 from atoll.protocol.base.event_log import missing
 from atoll.protocol.wire.anchor import Anchor
 from atoll.protocol.wire.messages import GENESIS, Head
 
-from .snapshots import MISSING, OTHER, PEER, snapshot, told
+from .snapshots import MISSING, OTHER, PEER, lines, snapshot, told
 
 KINDS = [
     "start",
@@ -208,24 +208,15 @@ def test_what_is_in_the_way_of_the_run_in_words() -> None:
 
 
 def test_progress_tells_how_far_the_run_is() -> None:
-    out = io.StringIO()
-    echo = ConsoleEcho(LogStyle.plain, console=Console(file=out, width=200))
-    echo({"event": "start", "peer": PEER, "rounds": 24})
-    echo({"event": "progress", "state": "training", "outer_step": 3})
-    assert "12.5 % done: training" in out.getvalue()
+    start = {"event": "start", "peer": PEER, "rounds": 24}
+    assert "12.5 % done: training" in lines_of(start, {"event": "progress", "state": "training", "outer_step": 3})[-1]
 
 
 def test_plain_style_prints_progress_now_and_then() -> None:
-    out, now = io.StringIO(), [0.0]
-    echo = ConsoleEcho(LogStyle.plain, console=Console(file=out, width=200), clock=lambda: now[0])
-    for second in range(25):
-        now[0] = float(second)
-        echo({"event": "progress", "state": "training", "steps": second})
-    echo({"event": "warning", "message": "the disk [bold]is[/] slow"})
-    echo.close()
-    lines = out.getvalue().splitlines()
-    assert len(lines) == 25 // PROGRESS_EVERY + 2
-    assert "the disk [bold]is[/] slow" in lines[-1]
+    progress = [(second, {"event": "progress", "state": "training", "steps": second}) for second in range(25)]
+    shown = lines([*progress, (24, {"event": "warning", "message": "the disk [bold]is[/] slow"})], width=200)
+    assert len(shown) == 25 // PROGRESS_EVERY + 2
+    assert "the disk [bold]is[/] slow" in shown[-1]
 
 
 def test_json_style_prints_the_events_and_quiet_nothing(capsys: pytest.CaptureFixture[str]) -> None:
@@ -271,9 +262,7 @@ def test_a_node_goes_on_when_nobody_can_read_what_it_prints(style: str, where: s
 
 
 def test_status_shows_the_best_head_and_who_has_it() -> None:
-    out = io.StringIO()
-    Console(file=out, width=160).print(render(snapshot(), 103.0, is_verbose=True))
-    text = out.getvalue()
+    text, _ = told(snapshot(), is_verbose=True, width=160)
     for word in (
         "1 node, 1 of them training",
         "07070707",
@@ -291,10 +280,9 @@ def test_status_in_a_narrow_terminal_cuts_nothing_short() -> None:
     shown = snapshot()
     longest = msgspec.structs.replace(shown.records[0], name="n" * 32, state="averaging", version="0.1.0")
     for name, width, there in (("reef", 80, "seen"), ("n" * 32, 80, "commit"), ("n" * 32, 160, "version")):
-        out = io.StringIO()
         records = (msgspec.structs.replace(longest, name=name), shown.records[1])
-        Console(file=out, width=width).print(render(replace(shown, records=records), 103.0, is_verbose=True))
-        header, first, *_ = out.getvalue().splitlines()[-3:]
+        text, _ = told(replace(shown, records=records), is_verbose=True, width=width)
+        header, first, *_ = text.splitlines()[-3:]
         assert there in header
         assert first.split()[:5] == [name, f"…{PEER[-6:]}", "averaging", "4", "07070707"]
 
@@ -360,11 +348,9 @@ def test_status_says_that_the_head_is_of_one_peer_alone() -> None:
 def test_who_has_left_is_no_node_of_the_run_any_more() -> None:
     shown = snapshot()
     gone = msgspec.structs.replace(shown.records[0], state="leaving", name="gone")
-    out = io.StringIO()
-    records = (*shown.records, gone)
-    Console(file=out, width=160).print(render(Snapshot(shown.address, records, 0), 103.0))
-    assert "1 node, 1 of them training" in out.getvalue()
-    assert "gone" in out.getvalue()
+    text, _ = told(Snapshot(shown.address, (*shown.records, gone), 0), width=160)
+    assert "1 node, 1 of them training" in text
+    assert "gone" in text
 
 
 def test_status_shows_the_anchor_and_who_says_to_have_it() -> None:
@@ -374,10 +360,8 @@ def test_status_shows_the_anchor_and_who_says_to_have_it() -> None:
     # One that holds an older anchor does not count.
     records.append(msgspec.structs.replace(shown.records[0], anchor=b"older", anchored=True))
     anchored = Snapshot(shown.address, tuple(records), 0, anchor, b"sealed")
-    out = io.StringIO()
-    Console(file=out, width=160).print(render(anchored, 103.0, is_verbose=True))
-    assert "anchor: commit 070707070707, outer step 4 (round 6), in the chains of 1 of 2" in out.getvalue()
-    found = json.loads(json.dumps(anchored.to_json(103.0)))
+    text, found = told(anchored, is_verbose=True, width=160)
+    assert "anchor: commit 070707070707, outer step 4 (round 6), in the chains of 1 of 2" in text
     assert found["anchor"] == {"number": 17, "head": found["best"]}
     assert [peer["anchored"] for peer in found["peers"]] == [True, False, False]
 
@@ -389,7 +373,7 @@ def test_an_anchor_in_words(held: bool, words: str) -> None:
 
 
 def test_status_as_json() -> None:
-    found = json.loads(json.dumps(snapshot().to_json(103.0)))
+    _, found = told(snapshot())
     assert found["best"]["outer_step"] == 4
     assert found["anchor"] is None
     assert [peer["behind"] for peer in found["peers"]] == [0, 5]
@@ -399,12 +383,7 @@ def test_status_as_json() -> None:
 
 def lines_of(*events: dict) -> list[str]:
     """Return what a plain console prints for events that are ten minutes apart."""
-    out, now = io.StringIO(), [0.0]
-    echo = ConsoleEcho(LogStyle.plain, console=Console(file=out, width=300), clock=lambda: now[0])
-    for event in events:
-        now[0] += 600
-        echo(event)
-    return [line[9:] for line in out.getvalue().splitlines()]
+    return lines(((600.0 * number, event) for number, event in enumerate(events, 1)), width=300)
 
 
 def test_a_round_gets_one_line() -> None:
@@ -416,14 +395,14 @@ def test_a_round_gets_one_line() -> None:
         {"event": "refused", "from": PEER, "fault": "slow", "reason": "its part 0+29 has stalled"},
         {"event": "commit", "round": 2, "outer_step": 1, "members": [PEER]},
     ]
-    lines = lines_of(*one_round, *one_round, MISSING, one_round[0])
-    assert [line.split(":")[0] for line in lines] == ["now training", *["outer step 1"] * 2, *["now training"] * 2]
+    shown = lines_of(*one_round, *one_round, MISSING, one_round[0])
+    assert [line.split(":")[0] for line in shown] == ["now training", *["outer step 1"] * 2, *["now training"] * 2]
 
 
 def test_every_abort_gives_its_reason() -> None:
-    lines = lines_of(*[{"event": "void", "round": 2, "reason": "it timed out"}] * 3)
-    assert ["aborted (it timed out)" in line for line in lines] == [True, True, True]
-    assert ["in a row" in line for line in lines] == [False, False, True]
+    shown = lines_of(*[{"event": "void", "round": 2, "reason": "it timed out"}] * 3)
+    assert ["aborted (it timed out)" in line for line in shown] == [True, True, True]
+    assert ["in a row" in line for line in shown] == [False, False, True]
 
 
 def test_a_paused_node_is_silent_and_promises_no_work_that_it_lacks() -> None:

@@ -7,7 +7,8 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,17 @@ from atoll.node.monitor import events
 from atoll.node.monitor.events import EVENT_FILE, EventLog, EventTail, last_events, last_head_time, read_events
 from atoll.protocol.base.errors import ResourceError, StateError, StateLocked
 from atoll.protocol.base.state_folder import StateFolder, default_state, folder_error
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    return tmp_path / EVENT_FILE
+
+
+@pytest.fixture
+def tail(path: Path) -> Iterator[EventTail]:
+    with closing(EventTail(path)) as tail:
+        yield tail
 
 
 def test_every_line_has_time_event_and_peer(tmp_path: Path) -> None:
@@ -50,21 +62,16 @@ def test_echo_sees_events_even_without_a_file() -> None:
     assert [event["event"] for event in seen] == ["state", "exit"]
 
 
-def test_half_a_line_of_a_crash_does_not_swallow_the_next(tmp_path: Path) -> None:
-    path = tmp_path / EVENT_FILE
+def test_half_a_line_of_a_crash_does_not_swallow_the_next(path: Path, tail: EventTail) -> None:
     path.write_text('{"event":"start","t":1}\n{"event":"comm')
     log = EventLog(path, "p")
     log.write("start")
     log.close()
-    tail = EventTail(path)
     assert [event["event"] for event in tail.poll()] == ["start", "start"]
     assert tail.malformed == 1
-    tail.close()
 
 
-def test_tail_follows_a_file_that_appears_and_grows_byte_by_byte(tmp_path: Path) -> None:
-    path = tmp_path / EVENT_FILE
-    tail = EventTail(path)
+def test_tail_follows_a_file_that_appears_and_grows_byte_by_byte(path: Path, tail: EventTail) -> None:
     assert tail.poll() == []
     data = b'{"event":"state","state":"joining"}\n\n{"event":"commit","round":1}\n'
     seen: list[str] = []
@@ -74,25 +81,19 @@ def test_tail_follows_a_file_that_appears_and_grows_byte_by_byte(tmp_path: Path)
         seen += [event["event"] for event in tail.poll()]
     assert seen == ["state", "commit"]
     assert tail.malformed == 0
-    tail.close()
 
 
 @pytest.mark.parametrize(
     "junk", [b"\xff\xfe\n", b"[1,2]\n", b'{"event":7}\n', b"{}\n", b"nonsense\n", b"[" * 5000 + b"\n"]
 )
-def test_tail_skips_what_is_no_event(tmp_path: Path, junk: bytes) -> None:
-    path = tmp_path / EVENT_FILE
+def test_tail_skips_what_is_no_event(path: Path, tail: EventTail, junk: bytes) -> None:
     path.write_bytes(junk + b'{"event":"exit"}\n')
-    tail = EventTail(path)
     assert [event["event"] for event in tail.poll()] == ["exit"]
     assert tail.malformed == 1
-    tail.close()
 
 
-def test_rotation_loses_nothing_for_a_tail(tmp_path: Path) -> None:
-    path = tmp_path / EVENT_FILE
+def test_rotation_loses_nothing_for_a_tail(path: Path, tail: EventTail) -> None:
     log = EventLog(path, "p", rotate_at=400)
-    tail = EventTail(path)
     seen = []
     for number in range(60):
         log.write("progress", steps=number)
@@ -100,26 +101,23 @@ def test_rotation_loses_nothing_for_a_tail(tmp_path: Path) -> None:
             seen += [event["steps"] for event in tail.poll()]
     seen += [event["steps"] for event in tail.poll()]
     log.close()
-    tail.close()
     assert seen == list(range(60))
     assert path.with_name(EVENT_FILE + ".1").exists()
     assert path.stat().st_size <= 400
     assert [event["steps"] for event in read_events(path)][-1] == 59
 
 
-def test_a_rotation_that_fails_goes_on_in_the_old_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    path = tmp_path / EVENT_FILE
+def test_a_rotation_that_fails_goes_on_in_the_old_file(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log = EventLog(path, "p", rotate_at=300)
-    full = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     with monkeypatch.context() as patch:
-        patch.setattr(os, "replace", raises(full))
+        patch.setattr(os, "replace", no_space)
         for number in range(20):
             log.write("progress", steps=number)
             # Whatever is opened now must not be given the log's number.
-            with open(tmp_path / f"other-{number}", "wb") as other:
+            with open(path.parent / f"other-{number}", "wb") as other:
                 other.write(b"mine")
     assert log.dropped > 0
-    assert all((tmp_path / f"other-{number}").read_bytes() == b"mine" for number in range(20))
+    assert all((path.parent / f"other-{number}").read_bytes() == b"mine" for number in range(20))
     before = [event["steps"] for event in read_events(path)]
     assert before == list(range(len(before)))
     assert path.stat().st_size <= 600
@@ -129,19 +127,13 @@ def test_a_rotation_that_fails_goes_on_in_the_old_file(tmp_path: Path, monkeypat
     assert path.with_name(EVENT_FILE + ".1").exists()
 
 
-def raises(error: OSError) -> Callable[..., None]:
-    def fail(*args: object) -> None:
-        raise error
-
-    return fail
+def no_space(*args: object) -> None:
+    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
 @pytest.mark.parametrize("block", [1, 7, 1 << 16])
-def test_the_newest_of_each_kind_is_read_from_the_end(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, block: int
-) -> None:
+def test_the_newest_of_each_kind_is_read_from_the_end(path: Path, monkeypatch: pytest.MonkeyPatch, block: int) -> None:
     monkeypatch.setattr(events, "_BLOCK", block)
-    path = tmp_path / EVENT_FILE
     assert last_events(path, ["start"]) == {}
     log = EventLog(path, "p", clock=lambda: 5.0, rotate_at=400)
     log.write("start", name="n")
@@ -156,18 +148,14 @@ def test_the_newest_of_each_kind_is_read_from_the_end(
     assert last_head_time(path) is None
 
 
-def test_truncated_file_is_read_from_its_start(tmp_path: Path) -> None:
-    path = tmp_path / EVENT_FILE
+def test_truncated_file_is_read_from_its_start(path: Path, tail: EventTail) -> None:
     path.write_text('{"event":"start","t":1,"x":"a long line"}\n')
-    tail = EventTail(path)
     assert len(tail.poll()) == 1
     path.write_text('{"event":"exit"}\n')
     assert [event["event"] for event in tail.poll()] == ["exit"]
-    tail.close()
 
 
-def test_last_head_time(tmp_path: Path) -> None:
-    path = tmp_path / EVENT_FILE
+def test_last_head_time(path: Path) -> None:
     assert last_head_time(path) is None
     path.write_text('{"event":"commit","t":5.5}\n{"event":"digest","t":7}\n{"event":"progress","t":99}\n')
     assert last_head_time(path) == 7
@@ -198,12 +186,8 @@ def test_on_a_full_disk_older_events_give_way_and_no_half_line_stays(
 
 def test_full_disk_while_running_counts_and_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log = EventLog(tmp_path / EVENT_FILE)
-
-    def full(fd: int, data: bytes) -> int:
-        raise OSError(errno.ENOSPC, "No space left on device")
-
     with monkeypatch.context() as patch:
-        patch.setattr(os, "write", full)
+        patch.setattr(os, "write", no_space)
         log.write("progress")
     log.write("progress")
     log.close()

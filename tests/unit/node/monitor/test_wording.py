@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import io
 import json
 import shlex
 import signal
@@ -11,11 +10,9 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
-from rich.console import Console
 
 from atoll.monitoring.phase_rows import describe_consequence
-from atoll.node.monitor.console import ConsoleEcho, LogStyle
-from atoll.node.monitor.status import render
+from atoll.node.monitor.console import LogStyle
 from atoll.node.monitor.wording.farewell import farewell
 from atoll.node.runtime import daemon
 from atoll.node.runtime.options import NodeOptions
@@ -30,7 +27,7 @@ from atoll.protocol.wire.messages import GENESIS
 from tests.simulated.steered import steerable
 from tests.simulated.swarm import manifest
 
-from .snapshots import OTHER, PEER, snapshot
+from .snapshots import OTHER, PEER, lines, snapshot, told
 
 ADDRESS = snapshot().address
 
@@ -58,34 +55,26 @@ def test_progress_in_words(figures, text):
     assert format_progress(*figures) == text
 
 
-@pytest.mark.parametrize(("is_verbose", "lines"), [(False, 1), (True, 99)])
-def test_catching_up_does_not_fill_the_screen(is_verbose, lines):
-    out = io.StringIO()
-    echo = ConsoleEcho(LogStyle.plain, console=Console(file=out), clock=lambda: 0.0, is_verbose=is_verbose)
-    for step in range(1, 100):
-        echo({"event": "commit", "round": step, "outer_step": step, "took_part": False})
-    assert len(out.getvalue().splitlines()) == lines
+@pytest.mark.parametrize(("is_verbose", "count"), [(False, 1), (True, 99)])
+def test_catching_up_does_not_fill_the_screen(is_verbose, count):
+    commits = [(0.0, {"event": "commit", "round": n, "outer_step": n, "took_part": False}) for n in range(1, 100)]
+    assert len(lines(commits, is_verbose)) == count
 
 
 def test_training_alone_is_explained_only_when_it_begins():
-    out = io.StringIO()
-    echo = ConsoleEcho(LogStyle.plain, console=Console(file=out, width=200))
-    for step, is_lone in enumerate([True, True, False, True], 1):
-        echo({"event": "commit", "outer_step": step, "lone": is_lone})
-    assert ["discarded" in line for line in out.getvalue().splitlines()] == [True, False, False, True]
+    commits = [(0.0, {"event": "commit", "outer_step": step, "lone": step != 3}) for step in (1, 2, 3, 4)]
+    assert ["discarded" in line for line in lines(commits, width=200)] == [True, False, False, True]
 
 
 def test_the_status_of_a_crowd_with_slow_links_fits_a_screen_and_keeps_the_rewind():
     records = tuple(msgspec.structs.replace(snapshot().records[0], peer=f"p{number}") for number in range(60))
     links = {record.peer: Link(share=0.4, slow=True) for record in records}
     shown = replace(snapshot(), records=records, links=links, phase=phase_of(), tokens=9000, restorable=[(0, 4)])
-    out = io.StringIO()
-    Console(file=out, width=80).print(render(shown, 103.0))
-    lines = out.getvalue().splitlines()
-    assert len(lines) < 24
-    assert lines[0] == "40.0 % done, 9k tokens"
-    assert "the archive can rewind the run to outer steps 0 to 4" in lines
-    assert "more messages and 57 more peers" in lines[-1]
+    screen = told(shown, width=80)[0].splitlines()
+    assert len(screen) < 24
+    assert screen[0] == "40.0 % done, 9k tokens"
+    assert "the archive can rewind the run to outer steps 0 to 4" in screen
+    assert "more messages and 57 more peers" in screen[-1]
 
 
 @pytest.mark.parametrize(

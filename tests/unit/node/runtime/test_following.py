@@ -44,6 +44,7 @@ from atoll.protocol.wire.transport import Admission
 
 OWNER = Ed25519Signer.from_seed(bytes(32))
 MODEL = {"width": 16, "heads": 2, "kv_heads": 2, "ffn": 32, "layers": 1, "context": 8}
+OWN_MISTAKES = [ResourceError("memory"), ConfigError("--encode"), DataError("another Python")]
 
 
 @pytest.fixture(scope="module")
@@ -204,13 +205,13 @@ def test_a_newcomer_waits_for_what_the_organiser_can_mend_and_reports_it_once(li
     assert live.rests() == [(state, "asked"), (state, "left"), ("", "over")]
 
 
-@pytest.mark.parametrize("error", [ResourceError("memory"), ConfigError("--encode"), DataError("another Python")])
-def test_whoever_starts_a_node_hears_of_their_own_mistake(live, error):
+@pytest.mark.parametrize("error", [*OWN_MISTAKES, Banned("for lying"), NonFinite("this device")])
+def test_an_own_mistake_at_the_start_a_ban_or_a_faulty_device_ends_a_node(live, error):
     async def owner(steer, short, calls):
         with pytest.raises(type(error)):
             await steer("pause")
 
-    live.short.append(error)
+    (live.short if error in OWN_MISTAKES else live.faults).append(error)
     live(owner)
 
 
@@ -224,16 +225,6 @@ def test_a_node_whose_trainer_gives_up_ends_it_and_tries_again(live, error):
     live.faults.append(error)
     live(owner)
     assert [state for state, _ in live.rests()] == ["blocked", "blocked", ""]
-
-
-@pytest.mark.parametrize("error", [Banned("for lying"), NonFinite("this device")])
-def test_a_ban_or_a_faulty_device_still_ends_a_node(live, error):
-    async def owner(steer, short, calls):
-        with pytest.raises(type(error)):
-            await steer("pause")
-
-    live.faults.append(error)
-    live(owner)
 
 
 def test_a_waiting_node_leaves_when_its_ticket_ends(live, monkeypatch):
