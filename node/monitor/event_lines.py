@@ -62,16 +62,14 @@ def _fitted(event: dict[str, Any]) -> str:
     """Return the settings that a trainer chose for its device."""
     parts = [f"training on {event.get('device')} ({event.get('name')}) in {event.get('precision')}"]
     parts.append(f"micro-batch {event.get('micro_batch')}")
-    if event.get("chunked_loss"):
-        parts.append("chunked loss")
-    if event.get("checkpointing"):
-        parts.append("activation checkpointing")
-    if event.get("recompute"):
-        parts.append("repeated forward passes")
-    if event.get("optimizer_bits") == 8:
-        parts.append("8-bit optimizer state")
-    if event.get("compiled"):
-        parts.append("compiled")
+    is_used = {
+        "chunked loss": event.get("chunked_loss"),
+        "activation checkpointing": event.get("checkpointing"),
+        "repeated forward passes": event.get("recompute"),
+        "8-bit optimizer state": event.get("optimizer_bits") == 8,
+        "compiled": event.get("compiled"),
+    }
+    parts += [setting for setting in is_used if is_used[setting]]
     if free := event.get("memory_free"):
         parts += [f"about {human_bytes(event.get('memory_needed') or 0)} of {human_bytes(free)}"]
     return ", ".join(parts)

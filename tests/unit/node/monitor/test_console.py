@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import json
 import os
 import pty
@@ -13,7 +12,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from rich.console import Console
 
 from atoll.node.monitor.console import (
     ALONE,
@@ -25,6 +23,7 @@ from atoll.node.monitor.console import (
     describe_progress,
     describe_use,
 )
+from atoll.node.monitor.event_lines import _LINES, _LINES_WITH_STEP
 from atoll.node.monitor.run_client import Snapshot
 from atoll.node.monitor.status import BEGINS, CROWDED, _local_lines
 from atoll.protocol.base.event_log import missing
@@ -32,26 +31,6 @@ from atoll.protocol.wire.anchor import Anchor
 from atoll.protocol.wire.messages import GENESIS, Head
 
 from .snapshots import MISSING, OTHER, PEER, lines, snapshot, told
-
-KINDS = [
-    "start",
-    "state",
-    "seal",
-    "void",
-    "commit",
-    "anchor",
-    "evaluation",
-    "refused",
-    "warning",
-    "exit",
-    "resync",
-    "new kind",
-    "looking",
-    "unreached",
-    "resumed",
-    "reachable",
-    "reading",
-]
 
 
 def test_addresses_are_printed_as_they_are(capsys: pytest.CaptureFixture[str]) -> None:
@@ -79,7 +58,7 @@ def test_a_command_outlives_its_reader(error: bool) -> None:
         assert process.wait(30) == 130
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", [*_LINES, *_LINES_WITH_STEP, "new kind"])
 def test_events_with_missing_fields_can_be_described(kind: str) -> None:
     text = describe({"event": kind})
     assert text is None or "\n" not in text
@@ -131,26 +110,18 @@ def test_a_run_below_its_quorum_is_said_to_be_that_and_what_it_means() -> None:
 
 
 def test_a_nodes_progress_says_so_as_long_as_it_is_true() -> None:
-    out, now = io.StringIO(), [0.0]
-    echo = ConsoleEcho(LogStyle.plain, console=Console(file=out, width=300), clock=lambda: now[0])
-
-    def said() -> str:
-        out.truncate(out.seek(0))
-        now[0] += PROGRESS_EVERY
-        echo({"event": "progress", "state": "training", "outer_step": 3})
-        return out.getvalue()
+    def said_after(*events: dict) -> str:
+        progress = {"event": "progress", "state": "training", "outer_step": 3}
+        mixed = [progress, *(shown for event in events for shown in (event, progress))]
+        return lines(((PROGRESS_EVERY * number, event) for number, event in enumerate(mixed, 1)), width=300)[-1]
 
     lone = {"event": "commit", "round": 3, "outer_step": 2, "members": [PEER], "lone": True}
-    assert "single peer" not in said()
-    assert str(MISSING["reason"]) not in said()
-    echo(MISSING)
-    assert said().endswith(f"training; {missing(1, 2)}\n")
-    echo({"event": "state", "state": "training"})
-    assert str(MISSING["reason"]) not in said()
-    echo(lone)
-    assert said().endswith("training; the last commit was made by a single peer\n")
-    echo(lone | {"members": [PEER, OTHER], "lone": False})
-    assert "single peer" not in said()
+    assert "single peer" not in said_after()
+    assert str(MISSING["reason"]) not in said_after()
+    assert said_after(MISSING).endswith(f"training; {missing(1, 2)}")
+    assert str(MISSING["reason"]) not in said_after(MISSING, {"event": "state", "state": "training"})
+    assert said_after(lone).endswith("training; the last commit was made by a single peer")
+    assert "single peer" not in said_after(lone, lone | {"members": [PEER, OTHER], "lone": False})
 
 
 def test_the_state_folder_says_both() -> None:

@@ -2,17 +2,14 @@
 
 import asyncio
 import contextlib
-import io
 import json
 from types import SimpleNamespace
 
 import msgspec
 import pytest
-from rich.console import Console
 
 from atoll.node.hosting.observer_lines import ObserverLines
 from atoll.node.hosting.service import NODE_FINAL_CODES
-from atoll.node.monitor.console import ConsoleEcho, LogStyle
 from atoll.node.monitor.wording.farewell import farewell
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.runtime import removal
@@ -24,20 +21,19 @@ from atoll.protocol.base.errors import Removed, ResourceError
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.watch.credits import CREDITS_FILE, Place, Tally
 from atoll.protocol.wire.address import RunAddress
-from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.messages import GENESIS
 from atoll.protocol.wire.transport import Admission
 
-PEER = Ed25519Signer.from_seed(bytes(32)).peer_id
+from ..monitor.snapshots import PEER, lines
+
 MODEL = {"width": 16, "heads": 2, "kv_heads": 2, "ffn": 32, "layers": 1, "context": 8}
+TRAINER = SimpleNamespace(device="cpu", config=SimpleNamespace(threads=1, options=None, world=None, offload=False))
 
 
 def test_a_volunteer_hears_of_the_first_pass_and_of_being_named():
-    out = io.StringIO()
-    echo = ConsoleEcho(LogStyle.plain, console=Console(file=out, width=1000))
-    for passed, failures in (1, []), (2, []), (2, ["first", "second"]):
-        echo({"event": "audited", "passed": passed, "failures": failures, "removed": False})
-    first, named = out.getvalue().splitlines()
+    audits = [(1, []), (2, []), (2, ["first", "second"])]
+    events = ({"event": "audited", "passed": n, "failures": failures, "removed": False} for n, failures in audits)
+    first, named = lines(enumerate(events), width=1000)
     assert "has passed an audit" in first
     assert "has failed 2 audits: first; second" in named
 
@@ -85,8 +81,7 @@ def test_an_observer_begins_no_replay_that_exceeds_the_free_memory(small_corpus,
 @pytest.mark.parametrize(("others", "pause", "message"), [(2, "", "quorum of 3"), (3, "by its owner", "is paused")])
 def test_a_node_keeps_its_trainer_for_the_quorum_and_audits_in_no_pause(others, pause, message):
     session = SimpleNamespace(event=lambda event, **fields: None)
-    config = SimpleNamespace(threads=1, options=None, world=None, offload=False)
-    keeper = SimpleNamespace(trainer=SimpleNamespace(device="cpu", config=config), park=pytest.fail)
+    keeper = SimpleNamespace(trainer=TRAINER, park=pytest.fail)
     peer = SimpleNamespace(
         manifest=SimpleNamespace(round=SimpleNamespace(contributors=3)),
         finished=False,
@@ -112,8 +107,7 @@ def test_a_node_warns_if_audits_keep_it_from_contributing(monkeypatch, contribut
     monkeypatch.setattr(duty, "open_replay_trainer", lambda *_: contextlib.nullcontext())
     events = []
     session = SimpleNamespace(event=lambda event, **fields: events.append((event, fields["message"])), folder=None)
-    config = SimpleNamespace(threads=1, options=None, world=None, offload=False)
-    keeper = SimpleNamespace(trainer=SimpleNamespace(device="cpu", config=config))
+    keeper = SimpleNamespace(trainer=TRAINER)
     rest = SimpleNamespace(state="", lending=lambda *_: contextlib.nullcontext())
     node = duty.NodeDuty(session, rest, keeper, SimpleNamespace(opened=object(), feed=None))
     manifest = SimpleNamespace(round=SimpleNamespace(contributors=1))
