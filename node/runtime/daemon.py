@@ -41,7 +41,8 @@ from .options import Finish, NodeOptions, ObserverOptions
 from .owner_limits import why_resting
 from .peer_runner import CUT_OFF, IN_ORDER, run_peer, saving_every
 from .removal import until_removed
-from .session import Session, log_exit, open_session, saying_farewell, telling_failure
+from .session import Session, log_exit, saying_farewell, telling_failure
+from .session_start import SessionOptions, start_session
 
 __all__ = [
     "CUT_OFF", "EXPORTS", "IDLE", "IN_ORDER", "LEAVING", "MAX_CONTRIBUTORS", "PROGRESS_EVERY", "UseOfTime", "Waiting",
@@ -146,18 +147,18 @@ async def take_part(
 ) -> int:  # fmt: skip
     """Open a node's session, await ``train`` with it and the node's name, and return the exit code.
 
-    The other arguments are those of :func:`.session.open_session`.
+    The other arguments are those of :class:`.session_start.SessionOptions`.
     """
     watch = NodeWatch(options.watch, echo, is_data_shared=options.data is None)
-    opening = open_session(
-        address=options.address, state=options.state, prefix="", listen=options.listen, announce=options.announce,
+    opening = SessionOptions(
+        address=options.address, state=options.state, listen=options.listen, announce=options.announce,
         client_mode=options.client_mode, seed=options.seed, timeout=options.timeout, data=options.data,
         val_data=options.val_data, echo=watch.on_event, caps=options.caps, check=check, name=options.name,
         box_pass=box_pass, upnp=options.upnp, check_stranger=partial(check_before_waiting, options),
         awaits_extension=options.finish is Finish.stay, why_resting=partial(why_resting, options),
     )  # fmt: skip
     try:
-        async with watch, opening as session:
+        async with watch, start_session(opening) as session:
             name = options.name if options.name is not None else public_name(session.signer.peer_id)
             work = watch.during(
                 train(session, name), session, options.address, reachable=not options.client_mode, phases=session.phases
@@ -180,28 +181,13 @@ async def run_observer(
     with closing(ConsoleEcho(options.log, is_verbose=options.is_verbose, is_for_organiser=True)) as echo:
         echo.tell_waits()
         watch = NodeWatch(options.watch, echo, is_data_shared=options.data is None, is_observer=True)
-        async with (
-            watch,
-            open_session(
-                address=options.address,
-                state=options.state,
-                prefix="observer-",
-                listen=options.listen,
-                announce=options.announce,
-                client_mode=False,
-                seed=options.seed,
-                timeout=options.timeout,
-                data=options.data,
-                echo=watch.on_event,
-                val_data=options.val_data,
-                caps=options.caps,
-                name=options.name,
-                needs_data=options.every > 0,
-                defers_model=True,
-                is_observer=True,
-                upnp=options.upnp,
-            ) as session,
-        ):
+        opening = SessionOptions(
+            address=options.address, state=options.state, prefix="observer-", listen=options.listen,
+            announce=options.announce, seed=options.seed, timeout=options.timeout, data=options.data,
+            val_data=options.val_data, echo=watch.on_event, caps=options.caps, name=options.name, upnp=options.upnp,
+            needs_data=options.every > 0, defers_model=True, is_observer=True,
+        )  # fmt: skip
+        async with watch, start_session(opening) as session:
             bootstrap = RunAddress.parse(options.address).peer_ids
             prompts = options.prompts if options.read_prompts is None else options.read_prompts(session.manifest)
             if prompts is not None:
