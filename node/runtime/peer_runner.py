@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib
 import math
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
@@ -24,7 +23,17 @@ from atoll.protocol.phases.follower import Superseded
 from atoll.protocol.rules.commits import Position
 
 from .contribution_log import FOLDER, Contributions
-from .duties import Running
+from .duties import (
+    Running,
+    divergence,
+    dropped_packets,
+    forecast,
+    identity,
+    progress,
+    reachability,
+    stay_awake,
+    unreachable,
+)
 from .duties.divergence import divergence_detector, note_progress
 from .duties.identity import IdentityCheck
 from .duties.progress import ProgressReporter
@@ -32,19 +41,7 @@ from .exporter import Exporter, Waiting
 from .options import Finish
 from .session import Session
 
-DUTIES = [
-    importlib.import_module(f".duties.{name}", __package__)
-    for name in (
-        "progress",
-        "forecast",
-        "reachability",
-        "unreachable",
-        "divergence",
-        "dropped_packets",
-        "stay_awake",
-        "identity",
-    )
-]
+DUTIES = (progress, forecast, reachability, unreachable, divergence, dropped_packets, stay_awake, identity)
 """What runs beside a peer. All start before it does and end after its last export, and none waits for another."""
 
 OnHead = Callable[[Position, Floats], Coroutine[Any, Any, None]]
@@ -132,14 +129,14 @@ async def run_peer(
     """
     try:
         # Both read what earlier processes have left, so they come before the peer logs or publishes anything.
-        identity = IdentityCheck(session)
-        divergence = await divergence_detector(session)
-        await identity.prepare()
+        identity_check = IdentityCheck(session)
+        detector = await divergence_detector(session)
+        await identity_check.prepare()
     except BaseException:
         for work in beside:
             work.close()
         raise
-    running = Running(session, island is not None, ask, ProgressReporter(session), divergence, identity)
+    running = Running(session, island is not None, ask, ProgressReporter(session), detector, identity_check)
     output = _Output(running, export, on_head, over)
     witnesses = None
     if keep_contributions:

@@ -18,10 +18,7 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import DataConfig, InnerConfig, read_model_table, to_toml
 from atoll.node.models.module_config import require_known_model
 from atoll.node.monitor.join_diagnostics import tell_reasons
-from atoll.protocol.base.errors import (
-    ManifestError,
-    StateError,
-)
+from atoll.protocol.base.errors import ManifestError, StateError
 from atoll.protocol.base.event_log import EVENT_FILE, EventLog
 from atoll.protocol.base.host_limits import available_memory
 from atoll.protocol.base.rates import UNCAPPED, Caps
@@ -220,17 +217,14 @@ class _Start:
         if not self.has_kept_manifest and (folder / "store").exists():
             with contextlib.ExitStack() as trial:  # This rejects the folder of another run, before anything is written.
                 open_store(trial, folder, first, self.log)
-
-        async def check_stranger(manifest: Manifest) -> None:
-            if options.check_stranger is not None and not self.has_kept_manifest:
-                await options.check_stranger(manifest, folder)
-
+        check = options.check_stranger
         application = Application(
             self.address.invitation,
             options.timeout,
-            check_stranger,
+            None if check is None else lambda manifest: check(manifest, folder),
             lambda manifest: options.why_resting(manifest, folder),
             options.awaits_extension,
+            is_returning=self.has_kept_manifest,
         )
         role: Role = "observer" if options.is_observer and options.role == "member" else options.role
         servers, disks = self.address.peer_ids, FolderDisks(folder)

@@ -9,14 +9,13 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import partial
-from typing import Annotated, Self
+from typing import TYPE_CHECKING, Annotated, Self
 
 import msgspec
 
 from atoll.protocol.base.aio import Tasks, Wakeup
 from atoll.protocol.base.disk import REFUSED
 from atoll.protocol.base.errors import Removed, TransportError
-from atoll.protocol.engine.peer import Peer
 from atoll.protocol.phases.disks import Disks
 from atoll.protocol.phases.gossip import PhaseGossip
 from atoll.protocol.rules.phases import Phase
@@ -27,6 +26,9 @@ from atoll.protocol.wire.transport import PeerId, Transport
 
 from .book import FILE, FOLDER, AuditBook, auditor_of
 from .records import Activity, Signed, TrackRecord, sign_record
+
+if TYPE_CHECKING:
+    from atoll.protocol.engine.peer import Peer
 
 PROTOCOL = "audits/1"
 PAGE = 256

@@ -6,11 +6,10 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from atoll.protocol.audit.keeper import AuditKeeper
 from atoll.protocol.base.refusal_log import Events
-from atoll.protocol.engine.peer import Peer
 from atoll.protocol.membership.admission import TicketAdmission, open_admission
 from atoll.protocol.phases.disks import Disks
 from atoll.protocol.phases.gossip import PhaseGossip, fetch_phases
@@ -22,6 +21,9 @@ from atoll.protocol.watch.proof_keeper import ProofKeeper
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.ticket import Invitation, is_public
 from atoll.protocol.wire.transport import PeerId, Transport
+
+if TYPE_CHECKING:
+    from atoll.protocol.engine.peer import Peer
 
 NEWS_WITHIN = 5.0
 """Seconds for which a peer waits for a server before it shows its ticket, or goes on with the changes that it knows."""
@@ -49,6 +51,8 @@ class Application:
     """A stranger stays out of the line while this returns a reason."""
     awaits_extension: bool = False
     """Whether it stays in line when the run has finished."""
+    is_returning: bool = False
+    """Whether it has started from a saved manifest. It has then passed ``check_stranger``, and heard from nobody."""
 
 
 class JoinedRun:
@@ -103,7 +107,7 @@ class JoinedRun:
         invitation = application.invitation
         is_stranger = invitation is not None and is_public(invitation.ticket, first.run_id)
         may_train = newest.error is None and newest.state != "stopped"
-        if application.check_stranger is not None and is_stranger and may_train:
+        if application.check_stranger is not None and is_stranger and may_train and not application.is_returning:
             await application.check_stranger(newest.manifest)
         await open_admission(
             self.transport,
@@ -162,7 +166,7 @@ async def join_run(
 
 async def _enter(run: JoinedRun, stack: contextlib.AsyncExitStack, application: Application) -> None:
     transport, phases = run.transport, run.phases
-    if phases.first.access.steerable:
+    if phases.first.access.steerable and application.is_returning:
         # The saved changes may end with a lifted ban, and a server can be asked only once it is dialled.
         await transport.first_answers(run.gossip.bootstrap, NEWS_WITHIN)
     if phases.first.access.has_tickets:

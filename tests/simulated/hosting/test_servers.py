@@ -1,11 +1,12 @@
 """Servers that the owner adds and removes: whose badges count, and who is still believed."""
 
 import asyncio
+from functools import partial
 
 from atoll.node.organiser.steering.changes import Change
 from atoll.node.organiser.steering.live_run import Steering
 from atoll.protocol.base.errors import NetworkError
-from atoll.protocol.joining.joined_run import Application, join_run
+from atoll.protocol.joining.joined_run import NEWS_WITHIN, Application, join_run
 from atoll.protocol.membership.admission import EVERY
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.phases import base_at
@@ -76,6 +77,26 @@ class Servers:
 
 def member(name, admission):
     return Member(f"sim-{name}", bytes(16) + admission.badge, 1, 1, 0, 0.0, 0.0, True)
+
+
+def test_only_a_returning_node_waits_for_the_first_answer_of_a_dead_server():
+    run = manifest(access={"steerable": True}).sign(OWNER)
+
+    async def never_answers(peers, timeout):
+        await asyncio.sleep(timeout)
+
+    async def seconds_to_join(transport, is_returning):
+        transport.first_answers, began = never_answers, transport.now()
+        application = Application(is_returning=is_returning)
+        async with join_run(transport, OWNER, PhaseLog(run, OWNER), "member", application=application):
+            return transport.now() - began
+
+    async def story():
+        assert await network.host("new").run(partial(seconds_to_join, is_returning=False)) < 1
+        assert await network.host("old").run(partial(seconds_to_join, is_returning=True)) >= NEWS_WITHIN
+
+    network = SimNetwork()
+    network.run(story())
 
 
 def test_a_signed_server_honours_earlier_tickets_with_their_uses_and_revocations():

@@ -63,6 +63,13 @@ def signed_manifest(path: Path) -> Manifest:
     return manifest
 
 
+@pytest.mark.slow
+def test_a_command_joins_a_run_without_importing_the_engine() -> None:
+    code = "import sys, atoll.node.monitor.run_client, atoll.protocol.joining.joined_run;"
+    code += "sys.exit('atoll.protocol.engine.peer' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
 def test_help_imports_nothing_heavy() -> None:
     code = (
         "import sys; from atoll.__main__ import run; code = run(['--help']);"
