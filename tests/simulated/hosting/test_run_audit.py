@@ -10,7 +10,6 @@ from atoll.monitoring.phase_rows import phase_row
 from atoll.node.organiser.steering.audits import _explain, audits_of, describe_audits, propose_audits
 from atoll.node.organiser.steering.bans import propose_ban, propose_unban
 from atoll.node.organiser.steering.changes import Change
-from atoll.protocol.audit.keeper import AuditKeeper
 from atoll.protocol.audit.records import Activity, FailedAudit, TrackRecord, sign_record
 from atoll.protocol.base.errors import ManifestError, UsageError
 from atoll.protocol.rules.phases import Phase
@@ -28,26 +27,9 @@ MANY_NODES = {"round.nodes": 5}
 
 
 class NamingRun(PausedRun):
-    """Only the server has a keeper, so the removed nodes train on, as dishonest ones would."""
+    """The removed nodes train on, as dishonest ones would."""
 
     ignores_audits = True
-
-    async def _follow(self, name, transport):
-        if name != "archive":
-            return await super()._follow(name, transport)
-        serving = asyncio.create_task(self._serve_book(transport))
-        try:
-            return await super()._follow(name, transport)
-        finally:
-            serving.cancel()
-
-    async def _serve_book(self, transport):
-        gossip = SimpleNamespace(log=self.log, transport=transport, bootstrap=[], events=lambda *_, **__: None)
-        gossip.changed = lambda phase: asyncio.Event().wait()
-        self.keeper = AuditKeeper(gossip, FastSigner(transport.peer_id), is_bootstrap=True)
-        self.keeper._act = partial(asyncio.sleep, 0)
-        async with self.keeper:
-            await asyncio.Event().wait()
 
     def name(self, *peers):
         phase = self.log.newest
