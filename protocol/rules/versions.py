@@ -39,7 +39,7 @@ COEFFICIENTS_PROTOCOL = 10
 """The version from which a reducer attests its coefficients, and its average must follow exactly from them."""
 PADDING_PROTOCOL = 10
 """The version from which a new built-in model gets spare rows beyond its tokenizer. Any version can train them."""
-NEWEST_PROTOCOL = 10
+NEWEST_PROTOCOL = 11
 """The highest protocol version that this package speaks. An older node exits with a version error when it meets it."""
 
 
