@@ -20,7 +20,7 @@ from atoll.protocol.sync.file_list import (
 )
 
 from .cache import disk_errors
-from .conversion.output import FORMER, VERSION, Unreadable
+from .conversion.output import FORMER, SECOND, VERSION, Unreadable
 from .conversion.store import WORKBOOK, convert, kind_of
 from .unused_columns import with_only
 
@@ -73,10 +73,10 @@ def locate_copy(
 
 
 def _keep_results(original: Path, wanted: Sequence[ListedFile]) -> None:
-    kind = kind_of(original) if original.exists() else None
-    if kind is None:
-        return
-    for version in (VERSION, FORMER):
+    for version in (VERSION, SECOND, FORMER):
+        kind = kind_of(original, version) if original.exists() else None
+        if kind is None:
+            return
         with contextlib.suppress(Unreadable):  # The search then names the file that is missing.
             for path in convert(original, kind, version).parts.values() if wanted else ():
                 wanted = [file for file in wanted if not _keep_if_pinned(path, file, is_sheet=kind is WORKBOOK)]

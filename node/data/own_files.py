@@ -43,7 +43,9 @@ def prepare_own_files(
     Raises:
         DataError: A file that the user has named cannot be converted.
     """
-    kinds = {file.name: kind for file in selection.files if not file.original and (kind := kind_of(_path(file)))}
+    version = version_for(config)
+    originals = [file for file in selection.files if not file.original]
+    kinds = {file.name: kind for file in originals if (kind := kind_of(_path(file), version))}
     exports = [file for file in selection.files if kinds.get(file.name) is CHAT_EXPORT]
     _skip_rest_of_exports(selection, exports, config, released_roots)
     _convert_all(selection, kinds, config, on_progress)

@@ -24,6 +24,8 @@ from atoll.protocol.sync.file_list import SEPARATOR, OnProgress, local_paths, pa
 
 from . import hub, text
 from .cache import write_atomically
+from .conversion.output import SECOND
+from .conversion.store import is_revised_after
 from .converted_files import keep, locate_copy, publish_converted
 from .counting import count_examples, find_losses, hold_out_rows
 from .faults import MAX_FILES, REMEDY, find_faults, held_out_faults
@@ -135,8 +137,8 @@ def data_table(
         candidates = local_candidates(paths, as_list(val_data))
         rules = {key: value for key, value in (further or {}).items() if key in _SELECTING}
         config = DataConfig.from_table(sharded_table([], None, text_field) | rules)
-        # It chooses the converters. Whether it suits the other fields depends on the source that is found here.
-        config = config.model_copy(update={"sampling": (further or {}).get("sampling")})
+        # They choose the converters. Whether they suit the other fields depends on the source that is found here.
+        config = config.model_copy(update={key: (further or {}).get(key) for key in ("sampling", "converters")})
         files = select(candidates, text_field, ", ".join(paths), config, on_progress=_watchers.get()[0]).files
         is_plain = all(f.split == "train" and format_of(f.name) == "text" and not compression_of(f.name) for f in files)
         is_small = sum(file.size for file in candidates) <= SMALL_TEXT
@@ -149,6 +151,12 @@ def data_table(
                 if is_same and not has_copies and all(_is_clean(f.data) for f in raw):
                     return {"source": "text", "path": paths[0]}
     return sharded_table(paths, val_data, text_field)
+
+
+def has_revised_files(paths: Sequence[str], version: int = SECOND) -> bool:
+    """Return whether converters after ``version`` may give a local file among ``paths`` another text."""
+    files = local_candidates(local_paths(join_paths(paths)))
+    return any(file.path and is_revised_after(file.path, version) for file in files)
 
 
 def _is_clean(data: bytes) -> bool:
@@ -300,10 +308,13 @@ def _survey_as_before(config: DataConfig, tokenizer: Tokenizer, context: int | N
         earlier = next((index for index in known if is_unchanged_since(index, paths)), None)
         expected = hashlib.sha256(earlier.read_bytes()).hexdigest() if earlier else None
 
+    # Only for private data does the manifest leave the converters open.
+    as_before = config.model_copy(update={"converters": config.converters or 2})
+
     def released() -> Survey | None:
         for release in RELEASES if paths and expected is not None else ():
             with as_released(paths, release), contextlib.suppress(DataError):
-                found = survey_once(_survey, config, tokenizer, context)
+                found = survey_once(_survey, as_before, tokenizer, context)
                 if found.index.digest() == expected:
                     return found
         return None

@@ -23,6 +23,8 @@ COLUMN_ROLES = (
 """What a column can be used as."""
 NEWEST_READER = 4
 """The ``data.reader`` of a new run."""
+NEWEST_CONVERTERS = 3
+"""The ``data.converters`` of a new run that has files which they read differently."""
 MIX_MB = 1000
 """The default ``data.mix_mb``. Unpacked, so many megabytes of files fit into a node's default cache."""
 MAX_TEMPLATE = 1 << 15
@@ -111,6 +113,9 @@ class DataConfig(Table):
     sampling: int | None = Field(default=None, ge=1, le=3)
     """2 mixes many files in every round, holds out text from the whole corpus, and starts every sequence of plain text
     with the tokenizer's BOS. 3 also holds out at most a tenth of any file, and has the second converters."""
+    converters: int | None = Field(default=None, ge=2, le=NEWEST_CONVERTERS)
+    """Which converters turn local documents into text. 2 is the default with sampling = 3. A new run gets 3 if it has
+    files of a kind that these read better, such as PDFs or a chat export."""
     mix_mb: int | None = Field(default=None, ge=1, le=1_000_000)
     """The most megabytes of a source's files that a node mixes at once. The default is 1000. A new run lowers it
     if its sources or epochs would otherwise cost too much disk space or traffic."""
@@ -170,6 +175,8 @@ class DataConfig(Table):
             raise ValueError("scripts needs files or Hub data, reader = 4 and protocol = 7; set them, or remove it")
         if self.spares_files and self.is_sharded and not self.keeps_copies_together:
             raise ValueError("sampling = 3 needs examples = true and reader = 4; set them, or write sampling = 2")
+        if self.converters is not None and not self.spares_files:
+            raise ValueError("converters needs sampling = 3 and protocol = 11; set them, or remove it")
         if self.mix_mb is not None and not self.is_spread:
             raise ValueError("mix_mb needs sampling = 2 and protocol = 8; set them, or remove it")
         sources = 1 if self.weights is None else len(parse_weights(self.weights)) + 1  # The last is for validation.
@@ -222,6 +229,13 @@ class DataConfig(Table):
     def has_second_converters(self) -> bool:
         """Whether converted files keep what their formatting says, and sheets lose the cells that are not read."""
         return (self.sampling or 1) >= 3
+
+    @property
+    def has_third_converters(self) -> bool:
+        """Whether the converters are newer than those of 0.9.0. Private data pins no text, so it need not ask."""
+        if self.converters is None:
+            return self.source == "private" and self.has_second_converters
+        return self.converters >= 3
 
     @property
     def mix_bytes(self) -> int | None:

@@ -169,6 +169,7 @@ FEATURES: tuple[Feature, ...] = (
     Feature(10, "data", "sampling", above=2),
     Feature(10, "data", "system_prompt", is_any_value=True),
     Feature(10, "data", "too_small", is_any_value=True),
+    Feature(11, "data", "converters", is_any_value=True),
 )
 
 

@@ -7,10 +7,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-VERSION = 3
-"""Raise this when a converter gives another result, so that new runs do not use the cached one."""
+VERSION = 4
+"""The version of runs with ``data.converters = 3``. After its release, any other result needs a new version."""
+SECOND = 3
+"""The version of release 0.9.0. Its runs have pinned its results, so each converter must still give them exactly."""
 FORMER = 2
-"""The version of release 0.8.0. Its runs have pinned its results, so each converter must still give them exactly."""
+"""The version of release 0.8.0, of which the same holds."""
 MAX_UNPACKED = 256_000_000
 """The most bytes to which a workbook, a document or a PDF may expand, without its pictures."""
 _COMPOUND_FILE = b"\xd0\xcf\x11\xe0"

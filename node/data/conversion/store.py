@@ -25,7 +25,7 @@ from ..formats.documents import format_of
 from ..formats.streams import HEAD, Source
 from ..secret_files import MASK, without_tokens
 from .chat_exports import convert_chats, is_chat_export
-from .output import FORMER, VERSION, Output, Unreadable
+from .output import FORMER, SECOND, VERSION, Output, Unreadable
 from .pdf import convert_pdf
 from .word import convert_document
 from .workbooks import convert_workbook
@@ -40,10 +40,14 @@ class Kind(NamedTuple):
     suffix: str
     """What is added to the name of the original to name the result."""
     read: Callable[[Path, int], Output]
+    since: int = FORMER
+    """The first version that converts this kind. A run with an earlier one reads such files as they are."""
+    revised: int = VERSION
+    """The last version that has changed the results."""
 
 
-WORKBOOK = Kind("workbook", ".csv", convert_workbook)
-DOCUMENT = Kind("Word document", ".txt", convert_document)
+WORKBOOK = Kind("workbook", ".csv", convert_workbook, revised=SECOND)
+DOCUMENT = Kind("Word document", ".txt", convert_document, revised=SECOND)
 PDF = Kind("PDF", ".txt", convert_pdf)
 CHAT_EXPORT = Kind("chat export", ".jsonl", convert_chats)
 _BY_SUFFIX = {".xlsx": WORKBOOK, ".xlsm": WORKBOOK, ".docx": DOCUMENT, ".docm": DOCUMENT, ".pdf": PDF}
@@ -62,17 +66,26 @@ class Conversion(NamedTuple):
     losses: list[str]
 
 
-def kind_of(path: Path) -> Kind | None:
-    """Return how a file is converted, or None if it is read as it is."""
+def kind_of(path: Path, version: int = VERSION) -> Kind | None:
+    """Return how ``version`` converts a file, or None if it is read as it is."""
     if format_of(path.name) == "json":
         with contextlib.suppress(DataError):  # Reading it as a table reports the fault.
             return CHAT_EXPORT if is_chat_export(Source(path.name, path)) else None
-    return _BY_SUFFIX.get(path.suffix.lower())
+    kind = _BY_SUFFIX.get(path.suffix.lower())
+    return kind if kind and kind.since <= version else None
+
+
+def is_revised_after(path: Path, version: int) -> bool:
+    """Return whether a later version than ``version`` may give a file another text."""
+    kind = kind_of(path)
+    return kind is not None and kind.revised > version
 
 
 def version_for(config: DataConfig) -> int:
-    """Return the version of the converters for a run. One below ``data.sampling = 3`` needs those of 0.8.0."""
-    return VERSION if config.has_second_converters else FORMER
+    """Return the version of the converters for a run."""
+    if config.has_third_converters:
+        return VERSION
+    return SECOND if config.has_second_converters else FORMER
 
 
 def convert(path: Path, kind: Kind, version: int = VERSION) -> Conversion:
@@ -82,6 +95,7 @@ def convert(path: Path, kind: Kind, version: int = VERSION) -> Conversion:
         Unreadable: The file is damaged, encrypted, too large or has no text.
         DataError: The file cannot be read, or the cache cannot be written.
     """
+    version = min(version, kind.revised)
     status = path.stat()
     digest = _digest(path, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
     folder = cache_home() / "converted" / f"{digest}-{version}{kind.suffix}"

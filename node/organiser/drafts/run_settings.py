@@ -12,9 +12,9 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from atoll.node.data.pinning import absolute, as_list, data_table
+from atoll.node.data.pinning import absolute, as_list, data_table, has_revised_files
 from atoll.node.data.sources import split_weights
-from atoll.node.models.data_config import NEWEST_READER
+from atoll.node.models.data_config import NEWEST_CONVERTERS, NEWEST_READER
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.toml_writer import toml_value
 from atoll.protocol.codecs import has_density
@@ -46,7 +46,9 @@ MERGE_RULE = ("merge", "mix", "eager")
 """The fields of ``[round]`` that are valid only with an overlap."""
 _PATHS = ("data.path", "data.val_path")
 _EXAMPLE_KEYS = (*EXAMPLE_FLAGS.values(), "data.examples", "data.packing", "data.overlong")
-_RESOLVED = {*MODEL_FLAGS.values(), *DATA_FLAGS.values(), "data.examples", "data.reader", "data.sampling", "protocol"}
+READING_KEYS = ("data.examples", "data.reader", "data.sampling", "data.converters")
+"""The settings that give the rules by which data is read and split."""
+_RESOLVED = {*MODEL_FLAGS.values(), *DATA_FLAGS.values(), *READING_KEYS, "protocol"}
 """The keys that are interpreted instead of copied: a path becomes absolute, and the protocol is a limit."""
 
 
@@ -285,12 +287,19 @@ class RunSettings:
             further.pop("mix_mb", None)
         elif table["source"] == "stdlib" and further.get("sampling") == 3:
             further["sampling"] = 2
+        if table["source"] == "stdlib":
+            further.pop("converters", None)
         if further.get("source", table["source"]) != table["source"]:
             raise UsageError(
                 f"data.source = {further['source']} does not suit {', '.join(self.data)}, whose source is "
                 f"{table['source']}; leave it out, or name other data with --data"
             )
         return table | further
+
+    def _has_revised_files(self) -> bool:
+        """Return whether the newest converters matter to this data. Any other run stays open to older nodes."""
+        paths = [path for path in self.data if path not in NAMED_DATA]
+        return has_revised_files(paths + absolute(self.values.get("data.val_path")))
 
     def data_fields(self) -> dict[str, Any]:
         """Return the fields of ``[data]`` that do not depend on the files. Examples are whole unless ruled out.
@@ -314,4 +323,9 @@ class RunSettings:
             sampling = self.limit.newest("data.sampling", (2, 3) if reader == NEWEST_READER else (2,))
             if sampling is not None:
                 fields["sampling"] = sampling
+        may_choose = "converters" not in fields and fields.get("sampling") == 3 and self.allows("data.converters")
+        if may_choose and self._has_revised_files():
+            fields["converters"] = NEWEST_CONVERTERS
+        elif fields.get("converters") == 2 and self.data != ["private"]:  # It is the default.
+            del fields["converters"]
         return fields | ({"examples": True} if is_whole else {}) | ({"reader": reader} if reader else {})

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from atoll.monitoring.phase_rows import settings_of
-from atoll.node.data.conversion.store import kind_of
-from atoll.node.data.pinning import absolute
+from atoll.node.data.conversion.store import version_for
+from atoll.node.data.pinning import absolute, has_revised_files
 from atoll.node.data.released_choice import released_sources
-from atoll.node.data.selection import Release, as_in_releases, local_candidates
+from atoll.node.data.selection import Release, as_in_releases
 from atoll.node.models.config import InnerConfig
 from atoll.node.models.data_config import SHARDED, DataConfig
 from atoll.node.models.module_config import is_module
@@ -24,7 +24,7 @@ from atoll.protocol.rules.manifest import OPTIONAL, Manifest
 from atoll.protocol.rules.phases import FIXED, check_change
 from atoll.protocol.rules.tables.tuning_section import TUNED_KEYS
 from atoll.protocol.rules.versions import lowest_version, version_of
-from atoll.protocol.sync.file_list import local_paths, split_paths
+from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.wire.address import RunAddress, is_page_url, trim_address
 
 from ..drafts.given import Given
@@ -32,7 +32,7 @@ from ..drafts.manifest_defaults import CHOSEN, PINNED, ROUNDS, Tables, complete,
 from ..drafts.manifest_draft import reads_bytes
 from ..drafts.manifest_verify import data_here, setting_problems
 from ..drafts.rehearsing import rehearsal_problem
-from ..drafts.run_settings import RunSettings
+from ..drafts.run_settings import READING_KEYS, RunSettings
 from ..drafts.scaling import default_quorum, seats
 from ..drafts.settings import REHEARSAL, as_tables, read_settings
 from ..drafts.stage_drafts import stage_problems
@@ -45,8 +45,6 @@ BELONGING = {mark.choice: tuple(key for key, other in _BELONGS if other == mark)
 """For each choice, the fields that return to their defaults when it changes."""
 _OF_THE_FILES = ("source", "path", "val_path", "text_field", "columns", "tokens_per_byte", "weights")
 """The fields of ``[data]`` that describe particular files."""
-_READING_KEYS = ("data.examples", "data.reader", "data.sampling")
-"""The settings that give the rules by which data is read and split."""
 _DATA_KEYS = {"data.path": "--data", "data.val_path": "--val-data", "data.text_field": "--text-field"}
 
 
@@ -143,7 +141,7 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
     if has_new_data:
         with as_in_releases(released):
             raw["data"] = _data_table(raw, values, changed)
-        if "data.sampling" in changed and "data.val_path" not in values:
+        if changed & {"data.sampling", "data.converters"} and "data.val_path" not in values:
             _check_kept_validation(DataConfig.from_table(current.data), DataConfig.from_table(raw["data"]))
     # Only these need the model's files, which the organiser's machine may lack.
     has_factors = get_codec(raw["codec"]["name"]).has_factors
@@ -310,11 +308,12 @@ def _keeps_some_data(table: Mapping[str, Any], values: Mapping[str, Any]) -> boo
 
 
 def _check_kept_validation(old: DataConfig, new: DataConfig) -> None:
-    """Raise :class:`UsageError` if a new ``data.sampling`` would give the validation data that stays another text."""
-    files = local_candidates(local_paths(new.val_path))
-    if old.has_second_converters != new.has_second_converters and any(f.path and kind_of(f.path) for f in files):
+    """Raise :class:`UsageError` if other converters would give the validation data that stays another text."""
+    earlier, later = sorted([version_for(old), version_for(new)])
+    if earlier != later and has_revised_files(split_paths(new.val_path), earlier):
+        key = "data.converters" if old.sampling == new.sampling else "data.sampling"
         raise UsageError(
-            "this data.sampling converts the validation data anew, so its losses would not compare with earlier ones; "
+            f"this {key} converts the validation data anew, so its losses would not compare with earlier ones; "
             "leave it out, or name the validation data again with --val-data"
         )
 
@@ -329,7 +328,7 @@ def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any], changed: set[
     paths = absolute(values.get("data.path", old_paths))
     is_replaced = is_moved and not set(paths) & set(old_paths)
     if not is_replaced:
-        for key in ("sampling", "mix_mb"):
+        for key in ("sampling", "mix_mb", "converters"):
             if f"data.{key}" in changed:
                 raise UsageError(
                     f"data.{key} decides the order of the data and what is held out, so a change would repeat samples; "
@@ -368,8 +367,10 @@ def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any], changed: set[
         fields = {"data.examples": False, "data.reader": "data.weights" in values} | fields
     if table["source"] != "stdlib":  # Data that stays must keep its order and its validation set.
         fields.setdefault("data.sampling", 1)
+    if table["source"] not in ("stdlib", "private") and paths != ["private"]:
+        fields.setdefault("data.converters", 2)
     if is_replaced and raw["protocol"] >= SPARING_PROTOCOL and not _keeps_some_data(table, values):
-        fields = {key: value for key, value in fields.items() if key not in _READING_KEYS}  # As in a new run.
+        fields = {key: value for key, value in fields.items() if key not in READING_KEYS}  # As in a new run.
     fields["protocol"] = max(raw["protocol"], EXAMPLES_PROTOCOL)  # Nodes that have joined must be able to follow.
     fields |= {key: value for key, value in values.items() if key.startswith("data.")}
     return RunSettings(fields).data_table(is_bytes=reads_bytes(raw["model"]))
