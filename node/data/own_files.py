@@ -16,12 +16,13 @@ from atoll.protocol.sync.file_list import OnProgress
 
 from .candidates import Candidate, Selection
 from .conversion.output import Unreadable
-from .conversion.store import CHAT_EXPORT, WORKBOOK, Kind, convert, kind_of, version_for
+from .conversion.store import CHAT_EXPORT, MAIL, MAILBOX, PAGE, WORKBOOK, Kind, convert, kind_of, version_for
 from .export_files import NOT_CONVERSATIONS, is_vendors_name, rest_as_released, rest_of_exports
 from .formats.columns import is_examples
 from .formats.documents import find_columns
 from .formats.streams import Source, stamp_of
 from .layout import MORE_SPLITS, words_of
+from .page_files import AS_SOURCE, files_of_pages, is_source
 from .secret_files import secret_within, why_secret
 from .unused_columns import reduce_sheet
 
@@ -44,10 +45,11 @@ def prepare_own_files(
         DataError: A file that the user has named cannot be converted.
     """
     version = version_for(config)
-    originals = [file for file in selection.files if not file.original]
+    originals = [file for file in selection.files if not file.original and not is_source(file, config)]
     kinds = {file.name: kind for file in originals if (kind := kind_of(_path(file), version))}
     exports = [file for file in selection.files if kinds.get(file.name) is CHAT_EXPORT]
     _skip_rest_of_exports(selection, exports, config, released_roots)
+    _skip_files_of_pages(selection, [file for file in selection.files if kinds.get(file.name) is PAGE])
     _convert_all(selection, kinds, config, on_progress)
     _skip_secrets(selection, config)
     if config.has_second_converters and config.source != "private":
@@ -55,6 +57,9 @@ def prepare_own_files(
     if exports:
         names = listing([file.name for file in exports])
         selection.warnings.append(f"the chats in {names} are personal, and {_exposure(config)}")
+    mail = [name for name, kind in kinds.items() if kind in (MAIL, MAILBOX) and name not in selection.skipped]
+    if mail:
+        selection.warnings.append(f"the mail in {listing(mail)} keeps names and signatures, and {_exposure(config)}")
 
 
 def warn_of_secrets_within(selection: Selection, config: DataConfig) -> None:
@@ -119,6 +124,16 @@ def _skip_rest_of_exports(
         selection.warnings.append(
             f"left out {several(len(left_out), 'file')} in {folders}, because only the conversations of a chat export "
             f"are used: {listing(left_out)}; {WAY_OUT_OF_AN_EXPORT}"
+        )
+
+
+def _skip_files_of_pages(selection: Selection, pages: Sequence[Candidate]) -> None:
+    names = files_of_pages(selection.files, pages)
+    selection.skip(lambda file: "belongs to a web page" if file.name in names else None)
+    if names:
+        selection.warnings.append(
+            f"web pages give only their visible text, without {several(len(names), 'file')} of their styles, scripts "
+            f"and pictures, such as {printable(min(names))}; {AS_SOURCE}"
         )
 
 

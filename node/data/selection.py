@@ -25,6 +25,7 @@ from .formats.documents import NoTextColumn, find_columns, format_of
 from .formats.saved import leftovers
 from .formats.streams import Source, detect_encoding, head_of, plain_name
 from .layout import MORE_SPLITS, SPLITS, Split, components, named_for_splits, words_of
+from .markup import markup_warnings
 from .own_files import NO_COLUMN, WAY_OUT_OF_AN_EXPORT, prepare_own_files
 
 _BY_PRIORITY: tuple[Split, ...] = ("test", "validation", "train")
@@ -189,6 +190,7 @@ def select(
         detail = printable("; ".join(reasons[:5])) + more or "it has no files"
         raise DataError(f"no text in {where} to train on ({detail}){_way_out(result, config)}")
     result.warnings += _left_out(result, list(result.found.values()), where)
+    result.warnings += markup_warnings(result.files, config)
     return result
 
 

@@ -1,4 +1,4 @@
-"""Writes an equation of Word on one line, such as ``1/2`` or ``√(a²+b²)``."""
+"""Writes an equation of Word or of a web page on one line, such as ``1/2`` or ``√(a²+b²)``."""
 
 from __future__ import annotations
 
@@ -68,6 +68,37 @@ def linear(element: Element, text_of: Callable[[Element], str]) -> str:
     base = part("e")
     is_power = element.find("{*}e/{*}sSup") is not None  # (10²)³ is not 10²³.
     return (f"({base})" if is_power or ("/" in base and not base.endswith(")")) else base) + limits()
+
+
+def from_mathml(formula: Element) -> str:
+    """Return the TeX source of a formula in MathML if it has one, and otherwise the formula on one line."""
+    source = formula.get("alttext") or formula.findtext(".//annotation[@encoding='application/x-tex']")
+    return f"${source.strip()}$" if source else with_gaps(_mathml(formula))
+
+
+def _mathml(element: Element) -> str:
+    tag = str(element.tag).rpartition(":")[2]
+    if tag.startswith("annotation") or tag == "mphantom":
+        return ""
+    parts = [_mathml(child) for child in element]
+    match tag, parts:
+        case "mfrac", [above, below]:
+            return f"{_GAP}{grouped(above)}/{grouped(below)}{_GAP}"
+        case "msup" | "mover", [base, raised]:
+            return base + at_level(raised, RAISED, is_equation=True)
+        case "msub" | "munder", [base, lowered]:
+            return base + at_level(lowered, LOWERED, is_equation=True)
+        case "msubsup" | "munderover", [base, lowered, raised]:
+            return base + at_level(lowered, LOWERED, is_equation=True) + at_level(raised, RAISED, is_equation=True)
+        case "mroot", [base, degree]:
+            return f"{_GAP}{at_level(degree, RAISED)}√({base})"
+        case "msqrt", _:
+            return f"√({''.join(parts)})"
+        case "mfenced", _:
+            return element.get("open", "(") + ", ".join(parts) + element.get("close", ")")
+        case "mtable" | "mtr", _:
+            return _GAP + ("; " if tag == "mtable" else ", ").join(parts) + _GAP
+    return (element.text or "").strip() + "".join(parts)
 
 
 def grouped(text: str) -> str:

@@ -2,11 +2,23 @@
 
 from __future__ import annotations
 
+import zipfile
 from typing import Any
+
+from .output import check_size
 
 Element = Any
 OFF = ("0", "false", "off")
 """The values that switch a setting off."""
+
+
+def parse_part(archive: zipfile.ZipFile, name: str) -> Element:
+    """Return the root of an XML file in an archive. No entity is expanded or loaded."""
+    from lxml import etree
+
+    check_size(archive.getinfo(name).file_size)
+    parser = etree.XMLParser(resolve_entities=False, no_network=True, remove_comments=True, remove_pis=True)
+    return etree.fromstring(archive.read(name), parser)
 
 
 def tag_of(element: Element) -> str:

@@ -15,6 +15,7 @@ FORMER = 2
 """The version of release 0.8.0, of which the same holds."""
 MAX_UNPACKED = 256_000_000
 """The most bytes to which a workbook, a document or a PDF may expand, without its pictures."""
+_OCR = "if its pages are pictures, recognise their text with an OCR program"
 _COMPOUND_FILE = b"\xd0\xcf\x11\xe0"
 """Starts the files of Office 97, and newer ones that have a password."""
 
@@ -39,6 +40,20 @@ def check_size(size: int) -> None:
         raise Unreadable(f"it expands to more than {MAX_UNPACKED // 1_000_000} MB; divide it into smaller files")
 
 
+def read_whole(path: Path) -> bytes:
+    """Return the content of a file that is no archive. Raises :class:`Unreadable` if it is too large."""
+    check_size(path.stat().st_size)
+    return path.read_bytes()
+
+
+def text_output(text: str, losses: list[str], advice: str = _OCR) -> Output:
+    """Return the result for a document. Raises :class:`Unreadable` with ``advice`` if it has no text."""
+    if not text.strip():
+        raise Unreadable(f"it has no text; {advice}")
+    check_size(len(text))
+    return Output({"": [text, "\n"]}, losses)
+
+
 def open_office_file(path: Path) -> zipfile.ZipFile:
     """Open the archive that a workbook or a Word document is. Raises :class:`Unreadable`."""
     with path.open("rb") as file:
@@ -57,4 +72,5 @@ def open_office_file(path: Path) -> zipfile.ZipFile:
 
 
 def _is_media(name: str) -> bool:
-    return ("/media/" in name or "/embeddings/" in name) and not name.endswith((".xml", ".rels"))
+    is_in_folder = "/media/" in name or "/embeddings/" in name or name.startswith(("Pictures/", "Media/"))
+    return is_in_folder and not name.endswith((".xml", ".rels"))

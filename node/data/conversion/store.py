@@ -25,8 +25,11 @@ from ..formats.documents import format_of
 from ..formats.streams import HEAD, Source
 from ..secret_files import MASK, without_tokens
 from .chat_exports import convert_chats, is_chat_export
+from .mail import convert_mail, convert_mailbox
 from .output import FORMER, SECOND, VERSION, Output, Unreadable
+from .pages import convert_book, convert_page
 from .pdf import convert_pdf
+from .rich_text import convert_office_file, convert_rtf
 from .word import convert_document
 from .workbooks import convert_workbook
 
@@ -50,7 +53,19 @@ WORKBOOK = Kind("workbook", ".csv", convert_workbook, revised=SECOND)
 DOCUMENT = Kind("Word document", ".txt", convert_document, revised=SECOND)
 PDF = Kind("PDF", ".txt", convert_pdf)
 CHAT_EXPORT = Kind("chat export", ".jsonl", convert_chats)
-_BY_SUFFIX = {".xlsx": WORKBOOK, ".xlsm": WORKBOOK, ".docx": DOCUMENT, ".docm": DOCUMENT, ".pdf": PDF}
+_THIRD = SECOND + 1
+PAGE = Kind("web page", ".txt", convert_page, since=_THIRD)
+MAIL = Kind("mail", ".txt", convert_mail, since=_THIRD)
+MAILBOX = Kind("mailbox", ".jsonl", convert_mailbox, since=_THIRD)
+RTF = Kind("RTF document", ".txt", convert_rtf, since=_THIRD)
+OPEN_DOCUMENT = Kind("OpenDocument text", ".txt", convert_office_file, since=_THIRD)
+SLIDES = Kind("presentation", ".txt", convert_office_file, since=_THIRD)
+BOOK = Kind("EPUB book", ".txt", convert_book, since=_THIRD)
+_BY_SUFFIX = {
+    ".xlsx": WORKBOOK, ".xlsm": WORKBOOK, ".docx": DOCUMENT, ".docm": DOCUMENT, ".pdf": PDF, ".html": PAGE,
+    ".htm": PAGE, ".xhtml": PAGE, ".mhtml": PAGE, ".mht": PAGE, ".eml": MAIL, ".mbox": MAILBOX, ".rtf": RTF,
+    ".odt": OPEN_DOCUMENT, ".odp": SLIDES, ".pptx": SLIDES, ".pptm": SLIDES, ".ppsx": SLIDES, ".epub": BOOK,
+}  # fmt: skip
 
 
 class _Record(msgspec.Struct):
@@ -71,7 +86,8 @@ def kind_of(path: Path, version: int = VERSION) -> Kind | None:
     if format_of(path.name) == "json":
         with contextlib.suppress(DataError):  # Reading it as a table reports the fault.
             return CHAT_EXPORT if is_chat_export(Source(path.name, path)) else None
-    kind = _BY_SUFFIX.get(path.suffix.lower())
+    is_of_apple_mail = path.name == "mbox"  # It exports a folder Inbox.mbox with this file.
+    kind = MAILBOX if is_of_apple_mail else _BY_SUFFIX.get(path.suffix.lower())
     return kind if kind and kind.since <= version else None
 
 
@@ -98,7 +114,9 @@ def convert(path: Path, kind: Kind, version: int = VERSION) -> Conversion:
     version = min(version, kind.revised)
     status = path.stat()
     digest = _digest(path, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
-    folder = cache_home() / "converted" / f"{digest}-{version}{kind.suffix}"
+    # The same bytes may be a mail or a saved page, so the suffix of a newer kind's original is part of the name.
+    reading = path.suffix.lower() if kind.since > FORMER else ""
+    folder = cache_home() / "converted" / f"{digest}-{version}{reading}{kind.suffix}"
     record = _stored(folder) or _write(path, kind, version, folder)
     return Conversion({name: folder / str(number) for number, name in enumerate(record.sizes)}, record.losses)
 
@@ -118,7 +136,7 @@ def _stored(folder: Path) -> _Record | None:
 
 def _write(path: Path, kind: Kind, version: int, folder: Path) -> _Record:
     output = _read(path, kind, version)
-    if version != FORMER and kind is not CHAT_EXPORT:  # An export leaves out the conversations that have secrets.
+    if version != FORMER and kind not in (CHAT_EXPORT, MAILBOX):  # These look for secrets before they write JSON.
         _mask_tokens(output, kind)
     sizes = {}
     with disk_errors(folder):

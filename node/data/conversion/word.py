@@ -9,7 +9,6 @@ from __future__ import annotations
 import itertools
 import posixpath
 import re
-import zipfile
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,8 +17,8 @@ from atoll.protocol.base.units import several
 
 from .equations import STRUCTURES, linear, with_gaps
 from .notation import LOWERED, RAISED, UNKNOWN, Span, counted_in_font, is_private, unknown_signs, written
-from .office_xml import Element, attribute, children, is_on, setting, tag_of
-from .output import FORMER, VERSION, Output, Unreadable, check_size, open_office_file
+from .office_xml import Element, attribute, children, is_on, parse_part, setting, tag_of
+from .output import FORMER, VERSION, Output, check_size, open_office_file, text_output
 from .word_lists import MAX_LABEL, FormerLists, Lists
 from .word_styles import Format, Styles, font_of, has, own_format
 
@@ -38,12 +37,14 @@ _SOFT_BREAK = "\f"
 def convert_document(path: Path, version: int = VERSION) -> Output:
     """Return the text of a .docx file. Raises :class:`Unreadable`."""
     with open_office_file(path) as archive:
-        targets = {link.get("Type").rpartition("/")[2]: link.get("Target") for link in _parse(archive, "_rels/.rels")}
+        targets = {
+            link.get("Type").rpartition("/")[2]: link.get("Target") for link in parse_part(archive, "_rels/.rels")
+        }
         main = targets["officeDocument"].lstrip("/")
 
         def beside(name: str) -> Element:
             name = posixpath.join(posixpath.dirname(main), name)
-            return _parse(archive, name) if name in archive.namelist() else None
+            return parse_part(archive, name) if name in archive.namelist() else None
 
         styles = beside("styles.xml")
         numbering = beside("numbering.xml")
@@ -51,25 +52,13 @@ def convert_document(path: Path, version: int = VERSION) -> Output:
             reader = _Reader(FormerLists(numbering, styles))
         else:
             reader = _FormatReader(Lists(numbering, styles), Styles(styles))
-        lines = list(reader.lines(_parse(archive, main)))
+        lines = list(reader.lines(parse_part(archive, main)))
         for kind in ("footnote", "endnote"):
             for note in children(beside(f"{kind}s.xml"), kind):
                 number = reader.notes.get((kind, attribute(note, "id")))
                 if number is not None:
                     lines.append(f"[{number}] " + "\n".join(reader.lines(note)).strip())
-    text = "\n".join(lines).strip("\n")
-    if not text.strip():
-        raise Unreadable("it has no text; if its pages are pictures, recognise their text with an OCR program")
-    check_size(len(text))
-    return Output({"": [text, "\n"]}, reader.losses())
-
-
-def _parse(archive: zipfile.ZipFile, name: str) -> Element:
-    from lxml import etree
-
-    check_size(archive.getinfo(name).file_size)
-    parser = etree.XMLParser(resolve_entities=False, no_network=True, remove_comments=True, remove_pis=True)
-    return etree.fromstring(archive.read(name), parser)
+    return text_output("\n".join(lines).strip("\n"), reader.losses())
 
 
 class _Reader:

@@ -44,7 +44,7 @@ class Lists:
         self._counts[kind] = self._kept_counts(counts, starts)
         label = (setting(levels[depth], "lvlText") or "")[:MAX_LABEL]
         for at, level in enumerate(levels):
-            label = label.replace(f"%{at + 1}", self._numeral(counts.get(at, starts[at]), level, levels[depth]))
+            label = label.replace(f"%{at + 1}", self.list_number(counts.get(at, starts[at]), level, levels[depth]))
         return f"{label} " if label else ""
 
     def _place_of(self, paragraph: Element) -> tuple[str | None, int]:
@@ -85,7 +85,7 @@ class Lists:
         """Forget the deeper levels. One that was skipped has begun, so that 2. follows 1.1."""
         return {at: counts.get(at, start) for at, start in enumerate(starts)}
 
-    def _numeral(self, number: int, level: Element, shown_in: Element) -> str:
+    def list_number(self, number: int, level: Element, shown_in: Element) -> str:
         style = setting(level, "numFmt") or ""
         if style == "decimalZero":
             return f"{number:02}"
@@ -93,8 +93,8 @@ class Lists:
             return str(number)
         if style.endswith("Letter") and 26 < number <= 26 * 30:  # "aa" and "bb" follow "z".
             times, letter = divmod(number - 1, 26)
-            return _numeral(letter + 1, style) * (times + 1)
-        return _numeral(number, style)
+            return list_number(letter + 1, style) * (times + 1)
+        return list_number(number, style)
 
 
 class FormerLists(Lists):
@@ -121,11 +121,12 @@ class FormerLists(Lists):
     def _kept_counts(self, counts: dict[int, int], starts: list[int]) -> dict[int, int]:
         return {at: count for at, count in counts.items() if at < len(starts)}
 
-    def _numeral(self, number: int, level: Element, shown_in: Element) -> str:
-        return _numeral(number, setting(level, "numFmt") or "")
+    def list_number(self, number: int, level: Element, shown_in: Element) -> str:
+        return list_number(number, setting(level, "numFmt") or "")
 
 
-def _numeral(number: int, style: str) -> str:
+def list_number(number: int, style: str) -> str:
+    """Return the number of an item in one of Word's styles, such as "lowerRoman"."""
     if style.endswith("Letter") and 0 < number <= 26:
         text = chr(ord("a") + number - 1)
     elif style.endswith("Roman") and 0 < number < 4000:

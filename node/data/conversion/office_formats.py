@@ -1,0 +1,135 @@
+"""Rewrites OpenDocument files and slides so that their text says what anydoc drops of their formatting.
+
+Raised text and the signs of symbol fonts are written out. Hidden text, hidden slides and speaker notes are removed.
+"""
+
+from __future__ import annotations
+
+import io
+import re
+import zipfile
+from collections import Counter
+from pathlib import Path
+
+from .notation import LOWERED, RAISED, at_level, counted_in_font, is_private
+from .office_xml import Element, attribute, parse_part, tag_of
+from .output import Unreadable, open_office_file
+
+_SLIDE = re.compile(r"ppt/slides/[^/]*\.xml")
+_MAX_ANCESTORS = 20
+_Properties = dict[str, str]
+
+
+def rewritten(path: Path, lost: Counter[str]) -> bytes:
+    """Return the XML parts of a file as a new archive. Raises :class:`Unreadable`."""
+    from lxml import etree
+
+    result = io.BytesIO()
+    with open_office_file(path) as archive, zipfile.ZipFile(result, "w") as copy:
+        names = archive.namelist()
+        manifest = "META-INF/manifest.xml"
+        if manifest in names and parse_part(archive, manifest).find(".//{*}encryption-data") is not None:
+            raise Unreadable(f"it is encrypted; save it as {path.suffix} without a password")
+        for name in dict.fromkeys(names):
+            if name == "content.xml":
+                root = parse_part(archive, name)
+                sheets = [parse_part(archive, "styles.xml")] if "styles.xml" in names else []
+                _rewrite_open_document(root, _Styles([*sheets, root]), lost)
+                copy.writestr(name, etree.tostring(root))
+            elif _SLIDE.fullmatch(name):
+                root = parse_part(archive, name)
+                _rewrite_slide(root, lost)
+                copy.writestr(name, etree.tostring(root))
+            elif name.startswith("ppt/notesSlides/"):
+                lost["notes"] += name.endswith(".xml") and _has_notes(parse_part(archive, name))
+            elif name.endswith((".xml", ".rels", "mimetype")):
+                copy.writestr(name, archive.read(name))
+    return result.getvalue()
+
+
+def _has_notes(page: Element) -> bool:
+    return any((run.findtext("{*}t") or "").strip() for run in page.iterfind(".//{*}r"))
+
+
+def _empty(element: Element) -> None:
+    element.text = None
+    del element[:]
+
+
+def _rewrite_slide(slide: Element, lost: Counter[str]) -> None:
+    if slide.get("show") in ("0", "false"):
+        lost["hidden"] += 1
+        for shapes in slide.findall(".//{*}spTree"):
+            _empty(shapes)
+    for properties in slide.findall(".//{*}cNvPr[@hidden='1']"):
+        lost["hidden"] += 1
+        _empty(properties.getparent().getparent())
+    for run in slide.iterfind(".//{*}r"):
+        text, form = run.find("{*}t"), run.find("{*}rPr")
+        if text is None or form is None or not text.text:
+            continue
+        font = form.find("{*}sym" if any(map(is_private, text.text)) else "{*}latin")
+        shown = counted_in_font(text.text, "" if font is None else font.get("typeface", ""), lost)
+        text.text = at_level(shown, _level(form.get("baseline", "")))
+
+
+def _level(shift: str) -> str | None:
+    """Return the level for a shift such as "30000", "-25%" or "super 58%"."""
+    if shift.startswith("super") or re.match(r"[0.]*[1-9]", shift):
+        return RAISED
+    return LOWERED if shift.startswith("sub") or re.match(r"-[0.]*[1-9]", shift) else None
+
+
+class _Styles:
+    """The properties of the styles of an OpenDocument file, with those that they inherit."""
+
+    def __init__(self, roots: list[Element]) -> None:
+        styles = (style for root in roots for style in root.iterfind(".//{*}style"))
+        self._styles = {attribute(style, "name"): style for style in styles}
+        self._found: dict[str | None, _Properties] = {None: {}}
+
+    def of(self, element: Element) -> _Properties:
+        name = attribute(element, "style-name")
+        if name not in self._found:
+            properties: _Properties = {}
+            style = self._styles.get(name)
+            for _ in range(_MAX_ANCESTORS):
+                if style is None:
+                    break
+                own = {key.rpartition("}")[2]: value for group in style for key, value in group.items()}
+                properties = own | properties
+                style = self._styles.get(attribute(style, "parent-style-name") or "")
+            self._found[name] = properties
+        return self._found[name]
+
+
+def _rewrite_open_document(root: Element, styles: _Styles, lost: Counter[str]) -> None:
+    def shown(text: str | None, form: _Properties) -> str | None:
+        font = re.sub(r"(?<=[a-z])\d$", "", form.get("font-name", ""))  # A second use of Symbol is named Symbol1.
+        return text and at_level(counted_in_font(text, font, lost), _level(form.get("text-position", "")))
+
+    def rewrite(element: Element, outer: _Properties) -> None:
+        tag = tag_of(element)
+        own = styles.of(element)
+        is_hidden = "none" in (own.get("display"), attribute(element, "display")) and tag in (
+            "p",
+            "h",
+            "span",
+            "section",
+        )
+        if is_hidden or own.get("visibility") == "hidden":
+            lost["hidden"] += 1
+            _empty(element)
+        elif tag == "notes":
+            lost["notes"] += any("".join(line.itertext()).strip() for line in element.iterfind(".//{*}p"))
+            _empty(element)
+        elif tag in ("annotation", "tracked-changes"):
+            _empty(element)
+        form = outer | own if tag in ("span", "a") else own if tag in ("p", "h") else {}
+        element.text = shown(element.text, form)
+        for child in element:
+            rewrite(child, form)
+            child.tail = shown(child.tail, form)
+
+    for body in root.iterfind("{*}body"):
+        rewrite(body, {})

@@ -1,0 +1,276 @@
+"""Turns HTML into the text that a browser shows, without menus. A paragraph becomes a line, and so does a row."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable
+
+from .equations import from_mathml
+from .notation import LOWERED, RAISED, UNKNOWN, Span, at_level, counted_in_font, unknown_signs, written
+from .office_xml import Element
+from .output import Unreadable, check_size
+from .page_styles import PageStyles, Style, is_hidden
+from .word_lists import list_number
+
+MAX_DEPTH = 300
+MAX_TAGS = 1_000_000
+_MAX_COLUMNS = 100
+_LONG_CELL = 500
+"""The characters above which a cell of a table without headings is taken for a column of the page."""
+_UNSEEN = frozenset({
+    "title", "script", "style", "noscript", "template", "svg", "iframe", "noframes", "noembed", "video", "audio",
+    "canvas", "select", "datalist", "textarea", "rt", "rp", "xml",
+})  # fmt: skip
+_BLOCKS = frozenset({
+    "address", "article", "aside", "blockquote", "body", "caption", "center", "dd", "details", "dialog", "div", "dl",
+    "dt", "fieldset", "figcaption", "figure", "footer", "form", "h1", "h2", "h3", "h4", "h5", "h6", "header", "hr",
+    "legend", "li", "main", "ol", "p", "pre", "section", "summary", "table", "td", "th", "tr", "ul",
+})  # fmt: skip
+_BLOCK_DISPLAYS = ("block", "flex", "grid", "list-item", "table", "table-row")
+_MENU_ROLES = ("navigation", "contentinfo", "search", "menu", "menubar")
+_MENU_NAME = re.compile(r"\b(nav|navbar|navigation|menu|breadcrumbs?|sidebar|header|footer|toc|skip)(\b|_)", re.I)
+_EXTRAS = frozenset({"headerlink", "mw-editsection", "katex-html", "MathJax_Preview", "page-metadata"})
+"""Classes of what Sphinx, MediaWiki, formula renderers and Confluence put beside the text."""
+_CHECK_BOXES = {"checkbox-on": "☒", "checkbox-off": "☐"}
+"""Notion draws them with these classes."""
+_LEVELS = {"sup": RAISED, "super": RAISED, "sub": LOWERED}
+_LIST_TYPES = {"a": "lowerLetter", "A": "upperLetter", "i": "lowerRoman", "I": "upperRoman"}
+
+# While the text is put together, spaces and line ends merge with their neighbours. These stand for those that do not.
+_SPACE, _TAB, _BREAK = "\x01\x02\x03"
+_KEEP = str.maketrans(" \t\n", _SPACE + _TAB + _BREAK)
+_RESTORE = str.maketrans(_SPACE + _TAB + _BREAK, " \t\n")
+_INVISIBLE = re.compile("[\x00-\x08\x0b\x0e-\x1f\xad\u034f\u200b\ufeff]")
+
+
+def parse_page(html: str) -> Element:
+    """Return the root of a page. Nothing that it refers to is loaded. Raises :class:`Unreadable`."""
+    from lxml import etree
+
+    if html.count("<") > MAX_TAGS:
+        raise Unreadable(f"it has more than {MAX_TAGS:,} tags; divide it into smaller files")
+    # A browser shows what follows these end tags, and libxml2 drops it.
+    html = re.sub(r"(?i)</(body|html)\s*>", "", html.replace("\0", ""))
+    parser = etree.HTMLParser(encoding="utf-8", no_network=True, remove_comments=True, remove_pis=True, huge_tree=True)
+    root = etree.fromstring(html.encode(errors="replace") or b" ", parser)
+    if any("depth" in error.message for error in parser.error_log.filter_from_fatals()):
+        raise _too_deep()
+    return etree.Element("html") if root is None else root
+
+
+def _too_deep() -> Unreadable:
+    return Unreadable(f"its elements are nested more than {MAX_DEPTH} deep; copy its text into a .txt file")
+
+
+class PageReader:
+    """Reads the pages of one file, and counts what is lost.
+
+    Args:
+        sheets: The style sheets that the file holds outside its pages.
+        is_quote: Tells the elements that repeat an earlier mail. Each becomes the line ``>``.
+    """
+
+    def __init__(self, sheets: Iterable[str] = (), is_quote: Callable[[Element], bool] = lambda element: False) -> None:
+        self._sheets = list(sheets)
+        self._is_quote = is_quote
+        self._styles = PageStyles()
+        self._counts: Counter[str] = Counter()
+        self._numbers: dict[Element, int] = {}
+        """The number of the next item in each list."""
+
+    def read(self, html: str) -> str:
+        """Return the text of a page. Raises :class:`Unreadable`."""
+        root = parse_page(html)
+        own_sheets = [sheet.text or "" for sheet in root.iter("style") if sheet.get("media") != "print"]
+        self._styles = PageStyles([*self._sheets, *own_sheets])
+        self._numbers = {}
+        lines = (line.strip(" ").removesuffix(_BREAK) for line in self._inside(root, {}, 0).split("\n") if line.strip())
+        text = re.sub(f" ?{_BREAK} ?", _BREAK, re.sub(" +", " ", "\n".join(lines))).translate(_RESTORE)
+        text = re.sub(r"\n{3,}", "\n\n", "\n".join(line.rstrip(" ") for line in text.split("\n"))).strip("\n")
+        self._counts["shown"] += len(text)
+        return text
+
+    def losses(self) -> list[str]:
+        losses = unknown_signs(self._counts["symbols"])
+        if 4 * self._counts["hidden"] > self._counts["shown"]:  # Nearly every page hides a dialog or a hint.
+            losses.append(f"{self._counts['hidden']:,} characters of hidden text are left out, as in closed tabs")
+        return losses
+
+    def _inside(self, parent: Element, style: Style, depth: int) -> str:
+        gap = " " if style.get("display", "").endswith(("flex", "grid")) else ""
+        texts = [self._characters(parent.text, style)]
+        for child in parent:
+            texts += [self._element(child, style, depth + 1), self._characters(child.tail, style)]
+        return gap.join(texts)
+
+    def _characters(self, stored: str | None, style: Style) -> str:
+        if not stored:
+            return ""
+        text = _INVISIBLE.sub("", stored).replace("\xa0", " ").replace("\r\n", "\n")
+        font = style.get("font-family", "").partition(",")[0].strip("'\" ")
+        text = counted_in_font(text, font, self._counts)
+        if style.get("white-space", "").startswith(("pre", "break-spaces")):
+            return text.translate(_KEEP)
+        return re.sub(r"[ \t\n\r\f]+", " ", text)
+
+    def _style(self, element: Element, outer: Style) -> Style:
+        style = {name: outer[name] for name in ("white-space", "font-family", "list-style") if name in outer}
+        if element.tag == "pre":
+            style["white-space"] = "pre"
+        if element.get("face"):
+            style["font-family"] = element.get("face")
+        return style | self._styles.of(element)
+
+    def _element(self, element: Element, outer: Style, depth: int) -> str:
+        if depth > MAX_DEPTH:
+            raise _too_deep()
+        tag = element.tag
+        if tag == "script" and element.get("type", "").startswith("math/tex"):
+            return self._characters(element.text, {})
+        if not isinstance(tag, str) or tag in _UNSEEN or _is_menu(element):
+            return "\n" if tag in _BLOCKS or tag == "nav" else ""
+        style = self._style(element, outer)
+        if self._is_left_out(element, style):
+            return ""
+        if self._is_quote(element):
+            return "\n>\n"
+        if tag == "table":
+            return f"\n{self._table(element, style, depth)}\n"
+        if tag.rpartition(":")[2] == "math":
+            return self._characters(f" {from_mathml(element)} ", {})
+        text = _sign_of(element) + self._inside(element, style, depth)
+        if tag == "li" and text.strip():
+            text = self._label(element, style) + text.lstrip()
+        return _formatted(text, tag, style)
+
+    def _is_left_out(self, element: Element, style: Style) -> bool:
+        # A script shows a hidden body when the page has loaded. Wikipedia hides a formula beside its picture.
+        if element.tag == "body" or "mwe-math-mathml" in element.get("class", ""):
+            return False
+        is_closed = element.tag == "dialog" and element.get("open") is None
+        if is_hidden(style):
+            self._counts["hidden"] += _length(element)
+        return is_closed or is_hidden(style)
+
+    def _label(self, item: Element, style: Style) -> str:
+        parent = item.getparent()
+        if parent.tag != "ol" or "none" in style.get("list-style", ""):
+            return "- "
+        step = 1 if parent.get("reversed") is None else -1
+        if parent not in self._numbers:
+            self._numbers[parent] = _number(parent, "start", 1 if step > 0 else len(parent.findall("li")))
+        number = _number(item, "value", self._numbers[parent])
+        self._numbers[parent] = number + step
+        return f"{list_number(number, _LIST_TYPES.get(parent.get('type'), 'decimal'))}. "
+
+    def _table(self, parent: Element, style: Style, depth: int, has_headings: bool | None = None) -> str:
+        """Return the rows of a table or of one of its sections, and whatever stands between them."""
+        if has_headings is None:
+            has_headings = parent.find("tr/th") is not None or parent.find("*/tr/th") is not None
+        above: dict[int, tuple[int, str]] = {}  # The rows that a column's merged cell still covers, and its text.
+        lines = [self._characters(parent.text, {})]
+        for child in parent:
+            own = self._style(child, style)
+            if child.tag not in ("tr", "thead", "tbody", "tfoot") or is_hidden(own) or depth > MAX_DEPTH:
+                lines.append(self._element(child, style, depth + 1))
+            elif child.tag == "tr":
+                lines.append(_row(self._cells(child, own, depth + 1, above), has_headings))
+            else:
+                lines.append(self._table(child, own, depth + 1, has_headings))
+            lines.append(self._characters(child.tail, {}))
+        return "\n".join(lines)
+
+    def _cells(self, row: Element, style: Style, depth: int, above: dict[int, tuple[int, str]]) -> list[str]:
+        cells: list[str] = []
+
+        def add_merged() -> None:
+            left, text = above.pop(len(cells), (0, ""))
+            if left > 1:
+                above[len(cells)] = (left - 1, text)
+            self._counts["repeated"] += len(text) + 1
+            check_size(self._counts["repeated"])
+            cells.append(text)
+
+        for cell in row:
+            text = self._element(cell, style, depth + 2)
+            if not text or (cell.tag not in ("td", "th") and not text.strip()):  # A visible cell has its line ends.
+                continue
+            while len(cells) in above:
+                add_merged()
+            rows = _number(cell, "rowspan", 1)
+            for column in range(min(max(_number(cell, "colspan", 1), 1), _MAX_COLUMNS)):
+                if rows > 1:
+                    above[len(cells)] = (rows - 1, "" if column or _is_column(text) else text)
+                cells.append("" if column else text)
+        while above and len(cells) <= max(above):
+            add_merged()
+        loose = "".join(self._characters(text, {}) for text in (row.text, *(cell.tail for cell in row)))
+        return [*cells, loose] if loose.strip() else cells
+
+
+def _row(cells: list[str], has_headings: bool) -> str:
+    """Return a row as one line, unless its table only lays out the page."""
+    filled = [cell for cell in cells if cell.strip(f" \n{_BREAK}")]
+    if len(cells) == 1 or not filled or (not has_headings and any(map(_is_column, filled))):
+        return "\n".join(filled)
+    return _TAB.join(re.sub(f"[ \n{_SPACE}{_TAB}{_BREAK}]+", " ", cell).strip() for cell in cells)
+
+
+def _is_column(cell: str) -> bool:
+    has_lines = "\n" in cell.strip() or _BREAK in cell
+    return _TAB in cell or (has_lines and len(cell) > _LONG_CELL)
+
+
+def _formatted(text: str, tag: str, style: Style) -> str:
+    if tag in ("s", "del", "strike") or "line-through" in style.get("text-decoration", ""):
+        text = written([Span(text, is_struck=True)])
+    display = style.get("display", "block" if tag in _BLOCKS else "")
+    if display in _BLOCK_DISPLAYS or tag in ("td", "th"):
+        return f"\n{text}\n"
+    if level := _LEVELS.get(tag) or _LEVELS.get(style.get("vertical-align", "")):
+        return at_level(text, level)
+    if tag == "q":
+        return f"“{text}”"
+    is_box = tag in _BLOCKS or tag == "button" or display.startswith(("inline-", "table-"))
+    return f" {text} " if is_box else text
+
+
+def _sign_of(element: Element) -> str:
+    """Return what an element shows besides its content."""
+    if element.tag == "br":
+        return _BREAK
+    if element.tag == "input" and element.get("type") == "checkbox":
+        return "☐ " if element.get("checked") is None else "☒ "
+    classes = element.get("class", "").split()
+    if element.tag == "img":
+        return f" {element.get('alt', UNKNOWN)} " if {"emoticon", "emoji", "math", "latex"} & {*classes} else " "
+    return "".join(_CHECK_BOXES.get(name, "") for name in classes)
+
+
+def _is_menu(element: Element) -> bool:
+    classes = element.get("class", "")
+    if element.tag == "nav" or element.get("role") in _MENU_ROLES or _EXTRAS.intersection(classes.split()):
+        return True
+    if element.tag == "footer":
+        return next(element.iterancestors("article", "section", "main", "blockquote", "figure"), None) is None
+    if "pageSection" in classes:  # Confluence lists the attached files.
+        return element.find("div/h2[@id='attachments']") is not None
+    if element.tag not in ("div", "ul", "ol", "header", "aside", "table", "td"):
+        return False
+    if not _MENU_NAME.search(f"{element.tag} {classes} {element.get('id', '')}"):
+        return False
+    # The name alone proves nothing: a restaurant has a menu too, and a page may be wrapped in "has-sidebar".
+    has_content = element.find(".//h1") is not None or element.find(".//main") is not None
+    linked = sum(_length(link) for link in element.iter("a") if link.get("href"))
+    return not has_content and linked > 0.7 * _length(element)
+
+
+def _length(element: Element) -> int:
+    texts = element.xpath(".//text()[not(parent::script or parent::style)]", smart_strings=False)
+    return sum(len(text.strip()) for text in texts)
+
+
+def _number(element: Element, name: str, default: int) -> int:
+    found = re.match(r"\s*(-?[0-9]{1,9})", element.get(name, ""))
+    return int(found[1]) if found else default

@@ -1,0 +1,76 @@
+"""Reads the files that hold HTML: a saved web page, a page with its resources in one file (MHTML), and an EPUB book."""
+
+from __future__ import annotations
+
+import email
+import posixpath
+import re
+import zipfile
+from pathlib import Path
+from urllib.parse import unquote
+
+from .charsets import decoded, stated_in_page
+from .mail import text_of_part
+from .office_xml import parse_part
+from .output import VERSION, Output, Unreadable, check_size, read_whole, text_output
+from .page_text import PageReader
+
+_NO_TEXT = "if a script fills the page, open it in a browser and save it as a complete page"
+_SELF_CLOSED = re.compile(r"<(?!(?:br|hr|img|input|meta|link|col)\b)([a-z][\w:]*+)([^<>]*)/>")
+_MIME_HEADER = re.compile(rb"(?:[\w-]+:.*\n(?:[ \t].*\n)*){0,20}?(?i:content-type: *multipart/related)")
+
+
+def convert_page(path: Path, version: int = VERSION) -> Output:
+    """Return the text of an HTML or MHTML file. Raises :class:`Unreadable`."""
+    content = read_whole(path)
+    if path.suffix.lower() in (".mht", ".mhtml") or _MIME_HEADER.match(content[:4096]):
+        html, sheets = _unpacked(content)
+    else:
+        html, sheets = decoded(content, stated_in_page(content)), []
+    reader = PageReader(sheets)
+    text = reader.read(_with_end_tags(html) if path.suffix.lower() == ".xhtml" else html)
+    return text_output(text, reader.losses(), _NO_TEXT)
+
+
+def _unpacked(content: bytes) -> tuple[str, list[str]]:
+    """Return the page in an MHTML file and its style sheets. Further pages are frames, such as advertisements."""
+    parts = list(email.message_from_bytes(content.removeprefix(b"\xef\xbb\xbf").lstrip()).walk())
+    pages = [part for part in parts if part.get_content_type() in ("text/html", "application/xhtml+xml")]
+    if not pages:
+        raise Unreadable("it holds no web page; save it again")
+    sheets = [part.get_payload(decode=True) for part in parts if part.get_content_type() == "text/css"]
+    return text_of_part(pages[0]), [sheet.decode(errors="replace") for sheet in sheets if isinstance(sheet, bytes)]
+
+
+def _with_end_tags(xhtml: str) -> str:
+    """Return XHTML as HTML, in which ``<title/>`` would take the rest of the page for its content."""
+    return _SELF_CLOSED.sub(r"<\1\2></\1>", xhtml)
+
+
+def convert_book(path: Path, version: int = VERSION) -> Output:
+    """Return the chapters of an EPUB file in their reading order. Raises :class:`Unreadable`."""
+    with zipfile.ZipFile(path) as archive:
+        package_name = parse_part(archive, "META-INF/container.xml").find(".//{*}rootfile").get("full-path")
+        package = parse_part(archive, package_name)
+        items = {item.get("id"): item for item in package.iterfind(".//{*}item")}
+
+        def names(ids: list[str], media_type: str) -> list[str]:
+            paths = (unquote(items[key].get("href")) for key in ids if media_type in items[key].get("media-type", ""))
+            return [posixpath.normpath(posixpath.join(posixpath.dirname(package_name), name)) for name in paths]
+
+        chapters = names([entry.get("idref") for entry in package.iterfind(".//{*}itemref")], "html")
+        sheets = [name for name in names(list(items), "css") if name in archive.NameToInfo]
+        if _encrypted(archive).intersection(chapters):
+            raise Unreadable("it is encrypted (DRM); use a copy without that protection")
+        check_size(sum(archive.getinfo(name).file_size for name in chapters + sheets))
+        reader = PageReader(archive.read(name).decode(errors="replace") for name in sheets)
+        texts = []
+        for content in map(archive.read, chapters):
+            texts.append(reader.read(_with_end_tags(decoded(content, stated_in_page(content)))))
+    return text_output("\n\n".join(filter(None, texts)), reader.losses())
+
+
+def _encrypted(archive: zipfile.ZipFile) -> set[str]:
+    name = "META-INF/encryption.xml"
+    references = parse_part(archive, name).iterfind(".//{*}CipherReference") if name in archive.NameToInfo else ()
+    return {unquote(reference.get("URI", "")) for reference in references}

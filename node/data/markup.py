@@ -1,0 +1,81 @@
+"""Warns of files that are trained as they are, although most of them is markup or encoded bytes."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import heapq
+import re
+from collections.abc import Hashable, Sequence
+from pathlib import Path
+
+from atoll.node.models.data_config import DataConfig
+from atoll.protocol.base.errors import DataError
+from atoll.protocol.base.units import several
+
+from .candidates import Candidate
+from .conversion.store import kind_of, version_for
+from .formats.documents import format_of
+from .formats.streams import Source, compression_of, detect_encoding, head_of, stamp_of
+from .own_files import listing
+
+_MAX_FILES = 1000
+"""So many of the largest files are looked into."""
+_WINDOW = 1 << 13
+_WINDOWS = 6
+_MARKUP = re.compile(
+    r"<(?:script|style)\b.*?(?:</(?:script|style)>|\Z)"
+    r"|</?[A-Za-z][\w:.-]{0,40}+(?:\s++[\w:.-]++=[^<>]*+|\s?/)?>|<[!?][^<>]*+>"
+    r"|\\(?:'[0-9a-f]{2}|[a-z]{1,20}+-?[0-9]++ ?)"  # The control words of RTF. Those of TeX have no number.
+    r"|(?:=[0-9A-F]{2}){2,}+"  # Quoted-printable.
+    r"|(?P<bytes>(?<![A-Za-z0-9+/])[A-Za-z0-9+/]{60,}+)",
+    re.S,
+)
+_DIGIT = re.compile("[0-9]")
+
+
+def markup_warnings(files: Sequence[Candidate], config: DataConfig) -> list[str]:
+    """Return a warning if more than half of a local file is tags, RTF or bytes in base64 or hexadecimal."""
+    kinds = ("json", "csv") if config.scripts else ("text", "json", "csv")
+    local = [(file, file.path) for file in files if file.path and format_of(file.name) in kinds]
+    found = []
+    has_converter = False
+    for file, path in heapq.nlargest(_MAX_FILES, local, key=lambda pair: pair[0].size):
+        with contextlib.suppress(DataError, OSError):  # Reading the file reports the fault.
+            share = _share(file.name, path, stamp_of(path))
+            if share > 0.5:
+                found.append(f"{file.name} ({share:.0%})")
+                has_converter |= kind_of(path) is not kind_of(path, version_for(config))
+    if not found:
+        return []
+    if has_converter:
+        fix = "a new run with protocol 11 reads the visible text of such files"
+    else:
+        fix = "give a page, a mail or RTF its usual suffix, uncompressed, so that its text is read, or clean the file"
+    return [
+        f"the model would learn mostly markup or encoded bytes from {several(len(found), 'file')}: {listing(found)}; "
+        f"{fix}; if it is meant as source code, add --set data.scripts=true"
+    ]
+
+
+@functools.lru_cache(maxsize=1 << 14)
+def _share(name: str, path: Path, stamp: Hashable) -> float:
+    text = _sample(name, path)
+    # Long runs of letters alone, such as a gene's, are text.
+    matches = (match for match in _MARKUP.finditer(text) if not match["bytes"] or _DIGIT.search(match[0]))
+    return sum(len(match[0]) for match in matches) / max(len(text), 1)
+
+
+def _sample(name: str, path: Path) -> str:
+    """Return pieces from all over a file, because pictures often stand at its end."""
+    head = head_of(Source(name, path))
+    encoding = detect_encoding(head) or "legacy"
+    size = path.stat().st_size
+    if compression_of(name) or size == len(head) or encoding.startswith(("utf-16", "utf-32")):
+        return head.decode("latin-1" if encoding == "legacy" else encoding, "replace")
+    pieces = []
+    with path.open("rb") as file:
+        for number in range(_WINDOWS):
+            file.seek(number * size // _WINDOWS)
+            pieces.append(file.read(_WINDOW))
+    return b"</style>".join(pieces).decode(errors="replace")  # A script that is cut off ends with its piece.
