@@ -13,7 +13,6 @@ from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.units import several
 
-from .candidates import Candidate
 from .conversion.store import kind_of, version_for
 from .formats.documents import format_of
 from .formats.streams import Source, compression_of, detect_encoding, head_of, stamp_of
@@ -34,27 +33,27 @@ _MARKUP = re.compile(
 _DIGIT = re.compile("[0-9]")
 
 
-def markup_warnings(files: Sequence[Candidate], config: DataConfig) -> list[str]:
+def markup_warnings(files: Sequence[Source], config: DataConfig) -> list[str]:
     """Return a warning if more than half of a local file is tags, RTF or bytes in base64 or hexadecimal."""
     kinds = ("json", "csv") if config.scripts else ("text", "json", "csv")
-    local = [(file, file.path) for file in files if file.path and format_of(file.name) in kinds]
+    readable = [file for file in files if format_of(file.name) in kinds]
     found = []
     has_converter = False
-    for file, path in heapq.nlargest(_MAX_FILES, local, key=lambda pair: pair[0].size):
+    for name, path, *_ in heapq.nlargest(_MAX_FILES, readable, key=lambda file: file.size or 0):
         with contextlib.suppress(DataError, OSError):  # Reading the file reports the fault.
-            share = _share(file.name, path, stamp_of(path))
+            share = _share(name, path, stamp_of(path))
             if share > 0.5:
-                found.append(f"{file.name} ({share:.0%})")
+                found.append(f"{name} ({share:.0%})")
                 has_converter |= kind_of(path) is not kind_of(path, version_for(config))
     if not found:
         return []
     if has_converter:
-        fix = "a new run with protocol 11 reads the visible text of such files"
+        fix = "a new run with protocol 11 reads their visible text"
     else:
-        fix = "give a page, a mail or RTF its usual suffix, uncompressed, so that its text is read, or clean the file"
+        fix = "remove the markup, or give a page or a mail its usual suffix"
     return [
         f"the model would learn mostly markup or encoded bytes from {several(len(found), 'file')}: {listing(found)}; "
-        f"{fix}; if it is meant as source code, add --set data.scripts=true"
+        f"{fix}; for source code, add --set data.scripts=true"
     ]
 
 

@@ -49,6 +49,8 @@ _NAME = re.compile(
     r"|(credentials|secrets?)(\.(json|ya?ml|toml|ini))?|client_secret.*\.json"
     r"|(my[ _-])?(passwords|.*(recovery|backup)[ _-]codes)(\.(txt|md|csv|json|xlsx|docx|pdf))*"
 )
+_LATER_KINDS = re.compile(r"\.(rtf|odt|odp|pptx|m?html?|mht|eml)$")
+"""These count as documents only once they are converted, because earlier runs have pinned them as they are."""
 _LOGIN_COLUMNS = {"username", "login_username", "user name", "login", "login name", "url", "website"}
 
 
@@ -146,7 +148,8 @@ def why_secret(name: str, path: Path, original: Path | None = None) -> str | Non
 
     ``original`` is the file from which it was converted. The name of a sheet does not end in that of its workbook.
     """
-    if _NAME.fullmatch(plain_name(name)) or (original and _NAME.fullmatch(plain_name(original.name))):
+    original_name = _LATER_KINDS.sub(".txt", plain_name(original.name)) if original else ""
+    if _NAME.fullmatch(plain_name(name)) or _NAME.fullmatch(original_name):
         return "named like a file of passwords or keys"
     if format_of(name) not in ("text", "json", "csv"):
         return None

@@ -190,7 +190,8 @@ def select(
         detail = printable("; ".join(reasons[:5])) + more or "it has no files"
         raise DataError(f"no text in {where} to train on ({detail}){_way_out(result, config)}")
     result.warnings += _left_out(result, list(result.found.values()), where)
-    result.warnings += markup_warnings(result.files, config)
+    local = [Source(file.name, file.path, size=file.size) for file in result.files if file.path]
+    result.warnings += markup_warnings(local, config)
     return result
 
 

@@ -95,7 +95,7 @@ class _Writer:
             elif inline.kind == "checkbox":
                 yield Span("☒" if inline.checked else "☐")
             elif inline.kind == "math":
-                yield from self._marks.spans(f"${inline.text}$", False)
+                yield Span(f"${inline.text}$")
             else:
                 yield from self._marks.spans(inline.text or "", bool(inline.style and inline.style.strike))
                 yield from self._spans(inline.content or [])

@@ -1,6 +1,6 @@
 """Marks the formatting of RTF that anydoc drops, without which 10⁶ would become 106, and 50 µg 50 mg.
 
-A private-use character is put wherever the format changes. It passes through anydoc as text.
+A private-use character is put before text whose format has changed. It passes through anydoc as text.
 """
 
 from __future__ import annotations
@@ -14,15 +14,28 @@ from .notation import LOWERED, RAISED, Span, counted_in_font
 from .output import Unreadable
 
 _MAX_DEPTH = 1000
-_TOKEN = re.compile(rb"\\([a-z]{1,32})(-?[0-9]{1,10})? ?|\\.|[{}]", re.S)
+_TOKEN = re.compile(rb"\\([a-zA-Z]{1,32})(-?[0-9]{1,10})? ?|\\.|[{}]|[^\\{}\r\n][^\\{}]*", re.S)
+_SHOWN = re.compile(rb"[^\\{}]|\\(?:['\\{}~_]|(?:u|e[mn]dash|[lr](?:dbl)?quote|bullet|chftn)(?![a-zA-Z]))")
+"""Matches the tokens that are text."""
 _FONT = re.compile(
-    rb"\\f([0-9]{1,9})(?![0-9])(?:[^;{}]|\{[^{}]{0,80}\}){0,200}?[ }](Symbol|W[a-z]{2,3}dings(?: [23])?) ?[;{]"
+    rb"\\f([0-9]{1,9}+)(?:\\[a-z]++[0-9]*+|\s|\{[^{}]{0,80}\}){0,20}+(Symbol|W[a-z]{2,3}dings(?: [23])?) ?[;{]"
 )
 _FONTS = ("", "Symbol", "Wingdings", "Wingdings 2", "Wingdings 3", "Webdings")
 _LEVELS = {b"super": RAISED, b"up": RAISED, b"sub": LOWERED, b"dn": LOWERED, b"nosupersub": None}
 _MIN_SHIFT = 4
 """The half points from which text that is moved by hand counts as raised or lowered."""
-_NO_TEXT = (b"fonttbl", b"stylesheet", b"listtable", b"listtext", b"pntext", b"pn", b"pict", b"fldinst", b"mmath")
+_NO_TEXT = (
+    b"fonttbl",
+    b"stylesheet",
+    b"listtable",
+    b"listtext",
+    b"pntext",
+    b"pn",
+    b"pict",
+    b"fldinst",
+    b"mmath",
+    b"moMath",
+)
 
 
 class Format(NamedTuple):
@@ -47,34 +60,40 @@ def with_marks(content: bytes) -> bytes:
     """Return RTF with a mark at each change of the :class:`Format`. Raises :class:`Unreadable`."""
     fonts = {int(number): name.decode() for number, name in _FONT.findall(content) if name.decode() in _FONTS}
     groups = [(Format(), True)]  # The format of each open group, and whether it holds text.
-    marked = Format()
-    pieces = []
+    marked: Format | None = Format()
+    pieces: list[bytes] = []
     copied = position = 0
     while token := _TOKEN.search(content, position):
         position = token.end()
         form, is_text = groups[-1]
-        word, number = token[1], int(token[2] or 1)
+        word = token[1]
+        number = int(token[2]) if token[2] else None
+        if pieces and (token[0] in (b"{", b"}") or word == b"cell"):
+            marked = None  # anydoc drops or moves some groups and cells, with their marks.
         if token[0] == b"{":
             groups.append(groups[-1])
             if len(groups) > _MAX_DEPTH:
                 raise Unreadable(f"its groups are nested more than {_MAX_DEPTH} deep; save it again")
-            continue
-        if token[0] == b"}":
+        elif token[0] == b"}":
             groups.pop()
             if len(groups) <= 1:
                 return b"".join([*pieces, content[copied:position]])
         elif word == b"bin":
-            position += max(number, 0)
+            position += max(number or 0, 0)
         elif word in _NO_TEXT:
             groups[-1] = (form, False)
+        elif _SHOWN.match(token[0]):
+            if is_text and form != marked and token[0].strip():
+                pieces += [content[copied : token.start()], _mark_of(form)]
+                copied = token.start()
+                marked = form
         elif word:
-            groups[-1] = (_changed(form, word, number if token[2] else None, fonts), is_text)
-        form, is_text = groups[-1]
-        if is_text and form != marked:
-            pieces += [content[copied:position], b"{\\uc0\\u%d }" % (_FIRST_MARK + _FORMATS.index(form) - 0x10000)]
-            copied = position
-            marked = form
+            groups[-1] = (_changed(form, word, number, fonts), is_text)
     raise Unreadable("it ends in the middle of its text; save it again")
+
+
+def _mark_of(form: Format) -> bytes:
+    return b"{\\uc0\\u%d }" % (_FIRST_MARK + _FORMATS.index(form) - 0x10000)  # RTF writes signed numbers.
 
 
 def _changed(form: Format, word: bytes, number: int | None, fonts: dict[int, str]) -> Format:
@@ -104,6 +123,8 @@ class MarkReader:
         for piece in filter(None, _MARK.split(text)):
             if _MARK.fullmatch(piece):
                 self.format = _FORMATS[ord(piece) - _FIRST_MARK]
+            elif piece.isspace():  # No mark precedes it, because spaces also stand between the rows of a table.
+                yield Span(piece)
             elif self.format.is_hidden:
                 self._lost["hidden"] += len(piece.strip())
             elif not self.format.is_deleted:

@@ -13,6 +13,7 @@ from atoll.node.data import load
 from atoll.node.data.estimation.estimate import estimate_of
 from atoll.node.data.formats.streams import Source
 from atoll.node.data.index import Index
+from atoll.node.data.markup import markup_warnings
 from atoll.node.data.mixing.advice import mixing_warnings, validation_lines, validation_warnings
 from atoll.node.data.mixing.traffic import DataCost, affordable_mix_mb
 from atoll.node.data.mixture import Epoch, Mixture
@@ -299,11 +300,11 @@ def _reading_warnings(manifest: Manifest, folder: Path | None) -> list[str]:
 
 
 def split_warnings(data: DataConfig, context: int) -> list[str]:
-    """Return the warnings on what a ``text`` source holds out. Those of sharded data are in its survey."""
+    """Return the warnings on a ``text`` source's markup and on what it holds out. Those of sharded data are in its survey."""
     if data.source != "text":
         return []
     try:
-        return list(load(data, context).warnings)
+        return [*load(data, context).warnings, *markup_warnings(_text_sources(data), data)]
     except DataError:  # The text is not on this machine.
         return []
 
