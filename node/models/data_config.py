@@ -120,7 +120,8 @@ class DataConfig(Table):
     """The most megabytes of a source's files that a node mixes at once. The default is 1000. A new run lowers it
     if its sources or epochs would otherwise cost too much disk space or traffic."""
     scripts: bool | None = None
-    """Whether source code is trained on also where there are tables beside it, or on the Hub."""
+    """Whether source code is trained on also where there are tables beside it, or on the Hub. With it, HTML is source
+    code, and is not converted to its visible text."""
     weights: str | None = None
     """The share of the tokens for each source in ``path``, as in 55,20,25. By default the paths are one data set."""
     positions: str | None = Field(default=None, pattern=rf"^{_POSITION}(\|{_POSITION})*$")

@@ -35,7 +35,7 @@ _HISTORY = re.compile(
     r"-{2,20} ?(?:original|forwarded|ursprüngliche|weitergeleitete|message (?:d'origine|transféré)|mensaje "
     r"(?:original|reenviado)|messaggio (?:originale|inoltrato)|oorspronkelijk|mensagem original)[^\n]{0,80}--"
     r"|begin forwarded message:"
-    r"|(?:--- )?on [^\n]{0,200}\d[^\n]{0,200}(?:\n[^\n]{0,100})?\bwrote: *+$(?!\s*>)"
+    r"|(?:--- )?on (?=[^\n]{0,100}\d)(?:[^\n]{0,200}+\n)?[^\n]{0,200}\bwrote: *+$(?!\s*>)"
     r"|\*?(?:from|von|de|da|van|från|fra|od|от|发件人|差出人) ?[:：][^\n]*\n(?:[^\n]*\n){0,2}?[ \t]*"
     r"\*?(?:sent|gesendet|envoyé|enviad[oa](?: el| em)?|inviato|verzonden|skickat|sendt|wysłano|отправлено|发送时间"
     r"|送信日時|subject|betreff|objet|asunto|date(?= ?:(?:[^\n]*\n){1,4}?[ \t]*\*?(?:subject|objet))) ?[:：]"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable
+from typing import NamedTuple
 
 from .equations import from_mathml
 from .notation import LOWERED, RAISED, UNKNOWN, Span, at_level, counted_in_font, unknown_signs, written
@@ -44,7 +45,15 @@ _RESTORE = str.maketrans(_SPACE + _TAB + _BREAK, " \t\n")
 _INVISIBLE = re.compile("[\x00-\x08\x0b\x0e-\x1f\xad\u034f\u200b\ufeff]")
 
 
-def parse_page(html: str) -> Element:
+class _Content(NamedTuple):
+    """The characters in an element, those of them that are in links, and whether it holds the page's own title."""
+
+    length: int
+    linked: int
+    has_title: bool
+
+
+def _parse_page(html: str) -> Element:
     """Return the root of a page. Nothing that it refers to is loaded. Raises :class:`Unreadable`."""
     from lxml import etree
 
@@ -76,14 +85,16 @@ class PageReader:
         self._is_quote = is_quote
         self._styles = PageStyles()
         self._counts: Counter[str] = Counter()
+        self._contents: dict[Element, _Content] = {}
         self._numbers: dict[Element, int] = {}
         """The number of the next item in each list."""
 
     def read(self, html: str) -> str:
         """Return the text of a page. Raises :class:`Unreadable`."""
-        root = parse_page(html)
+        root = _parse_page(html)
         own_sheets = [sheet.text or "" for sheet in root.iter("style") if sheet.get("media") != "print"]
         self._styles = PageStyles([*self._sheets, *own_sheets])
+        self._contents = _contents(root)
         self._numbers = {}
         lines = (line.strip(" ").removesuffix(_BREAK) for line in self._inside(root, {}, 0).split("\n") if line.strip())
         text = re.sub(f" ?{_BREAK} ?", _BREAK, re.sub(" +", " ", "\n".join(lines))).translate(_RESTORE)
@@ -128,7 +139,7 @@ class PageReader:
         tag = element.tag
         if tag == "script" and element.get("type", "").startswith("math/tex"):
             return self._characters(element.text, {})
-        if not isinstance(tag, str) or tag in _UNSEEN or _is_menu(element):
+        if not isinstance(tag, str) or tag in _UNSEEN or _is_menu(element, self._contents[element]):
             return "\n" if tag in _BLOCKS or tag == "nav" else ""
         style = self._style(element, outer)
         if self._is_left_out(element, style):
@@ -150,7 +161,7 @@ class PageReader:
             return False
         is_closed = element.tag == "dialog" and element.get("open") is None
         if is_hidden(style):
-            self._counts["hidden"] += _length(element)
+            self._counts["hidden"] += self._contents[element].length
         return is_closed or is_hidden(style)
 
     def _label(self, item: Element, style: Style) -> str:
@@ -184,13 +195,19 @@ class PageReader:
     def _cells(self, row: Element, style: Style, depth: int, above: dict[int, tuple[int, str]]) -> list[str]:
         cells: list[str] = []
 
+        def add(text: str) -> None:
+            self._counts["cells"] += 1
+            if self._counts["cells"] > MAX_TAGS:
+                raise Unreadable(f"its tables have more than {MAX_TAGS:,} cells; divide it into smaller files")
+            cells.append(text)
+
         def add_merged() -> None:
             left, text = above.pop(len(cells), (0, ""))
             if left > 1:
                 above[len(cells)] = (left - 1, text)
             self._counts["repeated"] += len(text) + 1
             check_size(self._counts["repeated"])
-            cells.append(text)
+            add(text)
 
         for cell in row:
             text = self._element(cell, style, depth + 2)
@@ -202,7 +219,7 @@ class PageReader:
             for column in range(min(max(_number(cell, "colspan", 1), 1), _MAX_COLUMNS)):
                 if rows > 1:
                     above[len(cells)] = (rows - 1, "" if column or _is_column(text) else text)
-                cells.append("" if column else text)
+                add("" if column else text)
         while above and len(cells) <= max(above):
             add_merged()
         loose = "".join(self._characters(text, {}) for text in (row.text, *(cell.tail for cell in row)))
@@ -248,7 +265,7 @@ def _sign_of(element: Element) -> str:
     return "".join(_CHECK_BOXES.get(name, "") for name in classes)
 
 
-def _is_menu(element: Element) -> bool:
+def _is_menu(element: Element, content: _Content) -> bool:
     classes = element.get("class", "")
     if element.tag == "nav" or element.get("role") in _MENU_ROLES or _EXTRAS.intersection(classes.split()):
         return True
@@ -261,14 +278,20 @@ def _is_menu(element: Element) -> bool:
     if not _MENU_NAME.search(f"{element.tag} {classes} {element.get('id', '')}"):
         return False
     # The name alone proves nothing: a restaurant has a menu too, and a page may be wrapped in "has-sidebar".
-    has_content = element.find(".//h1") is not None or element.find(".//main") is not None
-    linked = sum(_length(link) for link in element.iter("a") if link.get("href"))
-    return not has_content and linked > 0.7 * _length(element)
+    return not content.has_title and content.linked > 0.7 * content.length
 
 
-def _length(element: Element) -> int:
-    texts = element.xpath(".//text()[not(parent::script or parent::style)]", smart_strings=False)
-    return sum(len(text.strip()) for text in texts)
+def _contents(root: Element) -> dict[Element, _Content]:
+    """Measure all elements in one pass, from the inside out."""
+    contents: dict[Element, _Content] = {}
+    for element in reversed(list(root.iter())):
+        inner = [contents[child] for child in element]
+        own = [] if element.tag in ("script", "style") else [element.text, *(child.tail for child in element)]
+        length = sum(len(text.strip()) for text in own if text) + sum(content.length for content in inner)
+        linked = length if element.tag == "a" and element.get("href") else sum(content.linked for content in inner)
+        has_title = element.tag in ("h1", "main") or any(content.has_title for content in inner)
+        contents[element] = _Content(length, linked, has_title)
+    return contents
 
 
 def _number(element: Element, name: str, default: int) -> int:

@@ -300,7 +300,7 @@ def _reading_warnings(manifest: Manifest, folder: Path | None) -> list[str]:
 
 
 def split_warnings(data: DataConfig, context: int) -> list[str]:
-    """Return the warnings on a ``text`` source's markup and on what it holds out. Those of sharded data are in its survey."""
+    """Return the warnings on a ``text`` source's markup and held-out part. Sharded data has them in its survey."""
     if data.source != "text":
         return []
     try:

@@ -224,6 +224,7 @@ FAULTS = {
     "deep.html": ("<div>" * 400 + "a", "nested more than 300"),
     "deeper.html": ("a" + "<div>" * 5000 + "b", "nested more than 300"),
     "tables.html": ("<table><tr><td>" * 200 + "a", "nested more than 300"),
+    "tags.html": ("<" * 1_000_001, "more than 1,000,000 tags"),
     "wrong.html": ("<meta charset=utf-8>Fähre".encode("cp1252"), "not in the encoding utf-8"),
     "unstated.html": ("Паром".encode("cp1251"), "states no encoding"),
     "app.html": ("<div id=root></div><script>go()</script>", "if a script fills the page"),
