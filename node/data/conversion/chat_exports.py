@@ -16,20 +16,24 @@ from atoll.protocol.base.units import several
 from ..formats.rows import json_rows
 from ..formats.streams import Source, detect_encoding, head_of
 from ..secret_files import secret_in
-from .output import FORMER, VERSION, Output, Unreadable
+from .chatgpt_marks import CODE, without_fences, without_marks
+from .output import FORMER, SECOND, VERSION, Output, Unreadable
 
 _KEYS = ("mapping", "chat_messages")
 _CITATION = re.compile(r" ?(\ue200(?!entity)[^\ue200\ue201]*\ue201|【[^【】†]*†[^【】]*】)|[\ue203\ue204\ue206]")
 _ENTITY = re.compile(r'\ue200entity\ue202\["[^"]*", ?"([^"]*)"[^\ue200\ue201]*\ue201')
-"""ChatGPT's marks for a source, and for a name that it shows as a link."""
+"""ChatGPT's marks for a source, and for a name that it shows as a link. Later versions know more of them."""
 _PLACEHOLDER = re.compile(r"```\nThis block is not supported on your current device yet\.\n```\n?")
-_CODE = r"^[ \t]*(?P<fence>`{3,}|~{3,})[^`\n]*\n.*?(^[ \t]*(?P=fence)[`~]*[ \t\r]*$|\Z)|`[^`\n]+`"
 _THOUGHT = r"<antThinking>((?!<antThinking>).)*?</antThinking>\s*"
 _STOPPED_THOUGHT = r"^<antThinking>((?!\n\n|<antThinking>).)*\Z"
 _ARTIFACT_TAG = r'<antArtifact(\s+[\w-]+="[^"]*")+\s*>\n?|\n?</antArtifact>'
-_MARK = re.compile(rf"(?ims)(?P<code>{_CODE})|{_THOUGHT}|(?P<stopped>{_STOPPED_THOUGHT})|{_ARTIFACT_TAG}")
+_MARK = re.compile(rf"(?ims)(?P<code>{CODE})|{_THOUGHT}|(?P<stopped>{_STOPPED_THOUGHT})|{_ARTIFACT_TAG}")
 """Claude's marks of 2024, and code, in which they are text. An answer that was stopped may lack the closing tag."""
 _HAS_FILE = "a picture or a file that the export does not hold as text"
+_UNFINISHED = "an answer that was stopped before its end"
+_HAS_GAP = "an answer with a mark whose words the export does not hold"
+_STOPS = ("interrupted", "max_tokens", "content_filter", "user_canceled")
+"""The reasons of ChatGPT and Claude for which an answer has no end."""
 
 Row = Mapping[str, Any]
 
@@ -38,6 +42,24 @@ class _Turn(NamedTuple):
     role: str
     text: str
     has_file: bool = False
+    flaw: str = ""
+    """Why an answer is no good example."""
+    has_widget: bool = False
+
+
+class _Message(NamedTuple):
+    """A message of ChatGPT, with its marks."""
+
+    role: str
+    text: str
+    has_file: bool
+    metadata: Row
+    status: str | None
+
+    @property
+    def finish(self) -> str | None:
+        """Why the model has stopped writing."""
+        return (self.metadata.get("finish_details") or {}).get("type")
 
 
 def is_chat_export(source: Source) -> bool:
@@ -67,7 +89,7 @@ def _lines(source: Source, losses: list[str], version: int) -> Iterator[str]:
     is_empty = True
     for row in json_rows(source, _KEYS):
         try:
-            turns = _chatgpt_turns(row) if "mapping" in row else _claude_turns(row, version, faults)
+            turns = _chatgpt_turns(row, version) if "mapping" in row else _claude_turns(row, version, faults)
             messages = _messages(turns, faults)
         except (AttributeError, KeyError, TypeError):
             faults["left out for an unknown structure"] += 1
@@ -86,10 +108,17 @@ def _lines(source: Source, losses: list[str], version: int) -> Iterator[str]:
 def _messages(turns: Iterator[_Turn], faults: Counter[str]) -> list[dict[str, str]]:
     """Return turns that alternate, from the user's first to the assistant's last, as chat templates require."""
     merged: list[tuple[str, list[str]]] = []
-    for role, text, has_file in turns:
+    has_widgets = False
+    for role, text, has_file, flaw, has_widget in turns:
         if has_file:  # The answers from here on speak of something that the model would not see.
             faults[f"cut off at {_HAS_FILE}"] += 1
             break
+        if flaw and text.strip() and merged:  # Later turns may refer to it, as "go on" does.
+            faults[f"cut off at {flaw}"] += 1
+            if merged[-1][0] == "assistant":
+                merged.pop()
+            break
+        has_widgets |= has_widget
         if not text.strip() or (role == "assistant" and not merged):
             continue
         if not merged or merged[-1][0] != role:
@@ -97,6 +126,8 @@ def _messages(turns: Iterator[_Turn], faults: Counter[str]) -> list[dict[str, st
         merged[-1][1].append(text.strip())
     if merged and merged[-1][0] == "user":
         merged.pop()
+    if merged and has_widgets:
+        faults["used without a chart, a map or another widget"] += 1
     return [{"role": role, "content": "\n\n".join(texts)} for role, texts in merged]
 
 
@@ -109,7 +140,41 @@ def _branch(nodes: Mapping[Any, Row], leaf: Any, parent_key: str) -> list[Row]:
     return list(branch.values())[::-1]
 
 
-def _chatgpt_turns(row: Row) -> Iterator[_Turn]:
+def _chatgpt_turns(row: Row, version: int) -> Iterator[_Turn]:
+    if version > SECOND:
+        return map(_chatgpt_turn, _continued(_chatgpt_messages(row)))
+    return (
+        _Turn(message.role, _CITATION.sub("", _ENTITY.sub(r"\1", message.text)), message.has_file)
+        for message in _chatgpt_messages(row)
+    )
+
+
+def _chatgpt_turn(message: _Message) -> _Turn:
+    shown = without_marks(message.text, message.metadata.get("content_references") or ())
+    if message.role == "user":
+        return _Turn("user", shown.text, message.has_file)
+    flaw = _HAS_GAP if shown.has_gap else ""
+    if message.finish in _STOPS or message.status == "finished_partial_completion":
+        flaw = _UNFINISHED
+    return _Turn("assistant", without_fences(shown.text), message.has_file, flaw, shown.has_widget)
+
+
+def _continued(messages: Iterator[_Message]) -> Iterator[_Message]:
+    """Join an answer that has reached its limit with the rest, which "Continue generating" adds as a message."""
+    last = None
+    for message in messages:
+        if last and last.role == message.role and last.finish == "max_tokens":
+            last = message._replace(text=last.text + message.text)
+            continue
+        if last:
+            yield last
+        last = message
+    if last:
+        yield last
+
+
+def _chatgpt_messages(row: Row) -> Iterator[_Message]:
+    """Yield the visible messages of the current branch."""
     nodes = row["mapping"]
     leaf = row.get("current_node")
     if leaf not in nodes:
@@ -130,8 +195,9 @@ def _chatgpt_turns(row: Row) -> Iterator[_Turn]:
         has_picture = any(
             isinstance(part, dict) and part.get("content_type") == "image_asset_pointer" for part in parts
         )
-        text = _CITATION.sub("", _ENTITY.sub(r"\1", "\n".join(filter(None, texts))))
-        yield _Turn(message["author"]["role"], text, has_picture or bool(metadata.get("attachments")))
+        text = "\n".join(filter(None, texts))
+        has_file = has_picture or bool(metadata.get("attachments"))
+        yield _Message(message["author"]["role"], text, has_file, metadata, message.get("status"))
 
 
 def _claude_turns(row: Row, version: int, faults: Counter[str]) -> Iterator[_Turn]:
@@ -158,7 +224,8 @@ def _claude_turns(row: Row, version: int, faults: Counter[str]) -> Iterator[_Tur
                 has_stopped = True
                 faults["shortened by a last paragraph that starts with <antThinking>"] += 1
             text = _MARK.sub(r"\g<code>", text)
-        yield _Turn("user" if is_user else "assistant", text, has_file)
+        is_unfinished = version > SECOND and not is_user and message.get("stop_reason") in _STOPS
+        yield _Turn("user" if is_user else "assistant", text, has_file, _UNFINISHED if is_unfinished else "")
 
 
 def _in_order(messages: list[Row]) -> list[Row]:
