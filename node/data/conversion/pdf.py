@@ -15,9 +15,11 @@ from atoll.protocol.base.units import several
 
 from . import pdf_former
 from .notation import UNKNOWN, unknown_signs
-from .output import FORMER, VERSION, Output, Unreadable, check_size
+from .output import FORMER, SECOND, VERSION, Output, Unreadable, check_size
+from .pdf_columns import keep_empty_cells
 from .pdf_headers import remove_headers
-from .pdf_lines import HYPHEN_AT_WRAP, WITHOUT_SPACES, Line, read_lines
+from .pdf_lines import HYPHEN_AT_WRAP, LIST_ITEM, WITHOUT_SPACES, Line, read_lines
+from .pdf_rows import join_rows
 
 MIN_PAGE_TEXT = 50
 """A page with a picture and fewer characters than this counts as scanned. It may have a stamp or a page number."""
@@ -29,7 +31,6 @@ _BREAK = "\x02"
 _HYPHEN_AT_NUMBER = re.compile(rf"(?<=\d)[\xad{_BREAK}]|[\xad{_BREAK}](?=\d)")
 """No typesetter divides a number, and some fonts call their minus sign a soft hyphen."""
 _LIGATURES = str.maketrans({"ﬀ": "ff", "ﬁ": "fi", "ﬂ": "fl", "ﬃ": "ffi", "ﬄ": "ffl", "\xad": ""})
-_LIST_ITEM = re.compile(r"([•◦▪]|\d{1,2}[.)])\s")
 _pdfium_lock = threading.Lock()  # PDFium is not thread-safe, even for different documents.
 
 
@@ -53,8 +54,10 @@ def convert_pdf(path: Path, version: int = VERSION) -> Output:
     losses: list[str] = []
     if version == FORMER:
         pages = pdf_former.without_headers(pages)
-    else:
+    elif version == SECOND:
         pages, losses = remove_headers(pages)
+    else:
+        pages, losses = _with_whole_tables(pages)
     text = "".join(_paragraphs(pages))
     if version != FORMER:
         text = _HYPHEN_AT_NUMBER.sub("-", text)
@@ -71,6 +74,23 @@ def convert_pdf(path: Path, version: int = VERSION) -> Output:
     if is_form:
         losses.append("what is entered in its form fields is not read; to include it, print the form to a new PDF")
     return Output({"": [_UNKNOWN.sub(UNKNOWN, text)]}, losses + unknown_signs(unknown))
+
+
+def _with_whole_tables(drawn: list[list[Line]]) -> tuple[list[list[Line]], list[str]]:
+    """Return the pages without their headers and with the rows and columns of their tables, and what is lost."""
+    joined = [join_rows(lines) for lines in drawn]
+    pages, losses = remove_headers([lines for lines, _ in joined])
+    pages, unclear = keep_empty_cells(pages)
+    if apart := {number for number, (_, is_doubtful) in enumerate(joined) if is_doubtful}:
+        losses.append(f"the columns on {_named(apart)} are read one after another, so a table there loses its rows")
+    if unclear:
+        losses.append(f"a table on {_named(unclear)} has unclear columns, so its empty cells may leave no trace")
+    return pages, losses
+
+
+def _named(pages: set[int]) -> str:
+    first = f"page {min(pages) + 1}"
+    return f"{first} and {several(len(pages) - 1, 'other')}" if len(pages) > 1 else first
 
 
 def _check_streams(path: Path) -> None:
@@ -193,7 +213,7 @@ def _is_wrapped(line: Line, following: Line, margin: float) -> bool:
     is_full = line.right + line.height / 3 + following.first_word > margin
     is_same_font = abs(line.height - following.height) < 0.15 * line.height
     drop = line.top - following.top
-    if not (is_column and is_full and is_same_font) or _LIST_ITEM.match(following.text):
+    if not (is_column and is_full and is_same_font) or LIST_ITEM.match(following.text):
         return False
     # Extra space, or a new page or column, ends a paragraph only where a sentence ends.
     return 0 < drop < 1.35 * line.height or not line.text.endswith(tuple('.!?:"”。'))

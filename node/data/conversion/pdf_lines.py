@@ -17,12 +17,24 @@ from .notation import LOWERED, RAISED, UNKNOWN, Span, in_font, symbol_font, writ
 HYPHEN_AT_WRAP = "\x02\ufffe"
 """PDFium's marks for a hyphen at the end of a line, whose word it has joined."""
 WITHOUT_SPACES = re.compile("[\u3000-\u30ff\u3400-\u9fff\uff00-\uffef]")
-_RIGHT_TO_LEFT = re.compile("[\u0590-\u08ff\ufb1d-\ufdff\ufe70-\ufeff]")
+RIGHT_TO_LEFT = re.compile("[\u0590-\u08ff\ufb1d-\ufdff\ufe70-\ufeff]")
+LIST_ITEM = re.compile(r"([•◦▪]|\d{1,2}[.)])\s")
 MARGIN = 0.12
 """The share of a page's height, at its top and at its bottom, in which running headers stand."""
 
 Box = tuple[float, float, float, float]
 """The left, bottom, right and top edge."""
+
+
+class Cell(NamedTuple):
+    """A part of a line that wide gaps set apart."""
+
+    left: float
+    right: float
+    text: str
+
+    def overlaps(self, left: float, right: float) -> bool:
+        return self.left < right and left < self.right
 
 
 class Line(NamedTuple):
@@ -38,6 +50,11 @@ class Line(NamedTuple):
     is_in_margin: bool = False
     is_apart: bool = False
     """Whether it is no part of a paragraph, as a row of a table is not."""
+    cells: tuple[Cell, ...] = ()
+    """Its parts from left to right. A line that runs in another direction has none."""
+    baseline: float = 0
+    turns: int = 0
+    """The quarter turns by which the page was turned to measure it."""
 
 
 @dataclass(slots=True)
@@ -161,7 +178,7 @@ def _in_reading_order(row: list[_Glyph]) -> list[_Glyph]:
     A file may draw "1 9" and then the point between them. A line stays as it is if different texts lie on each other.
     """
     goes_back = any(glyph.right < last.left + last.size / 10 for last, glyph in itertools.pairwise(row))
-    if not goes_back or any(_RIGHT_TO_LEFT.match(glyph.text) for glyph in row):
+    if not goes_back or any(RIGHT_TO_LEFT.match(glyph.text) for glyph in row):
         return row
     kept: list[tuple[int, _Glyph]] = []
     for at, glyph in sorted(enumerate(row), key=lambda entry: entry[1].left):
@@ -321,7 +338,21 @@ def _line(row: list[_Glyph], page: Box) -> Line:
     _, bottom, _, top = _turned(page, first.turns)
     is_in_margin = min(top - base.baseline, base.baseline - bottom) < MARGIN * (top - bottom)
     first_word = word_end.right - first.left
-    return Line(text, first.left, row[-1].right, base.top, base.height, first_word, is_in_margin, _is_row(text))
+    line = Line(text, first.left, row[-1].right, base.top, base.height, first_word, is_in_margin, _is_row(text))
+    return line._replace(cells=_cells(row, separators, text), baseline=base.baseline, turns=first.turns)
+
+
+def _cells(row: list[_Glyph], separators: list[str], text: str) -> tuple[Cell, ...]:
+    starts = [at for at, separator in enumerate(separators) if separator == "\t"]
+    groups = [row[start:end] for start, end in itertools.pairwise([0, *starts, len(row)])]
+    texts = text.split("\t")
+    if len(texts) != len(groups) or row[0].is_slanted:
+        return ()
+    cells = [
+        Cell(min(glyph.left for glyph in group), max(glyph.right for glyph in group), own)
+        for group, own in zip(groups, texts, strict=True)
+    ]
+    return tuple(cells) if all(last.right < cell.left for last, cell in itertools.pairwise(cells)) else ()
 
 
 def _is_row(text: str) -> bool:
