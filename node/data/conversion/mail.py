@@ -93,8 +93,8 @@ def _losses(lost: Counter[str]) -> list[str]:
 def _messages(path: Path) -> Iterator[bytes]:
     """Yield the messages of a mailbox, which may be larger than the memory."""
     message = bytearray()
-    with path.open("rb") as file:
-        while line := file.readline(MAX_UNPACKED):
+    with path.open(encoding="latin-1") as file:  # It keeps every byte, and recognises every kind of line end.
+        while line := file.readline(MAX_UNPACKED).encode("latin-1"):
             if not _SEPARATOR.match(line.removeprefix(b"\xef\xbb\xbf")):
                 message += line[1:] if line.startswith(b">") and line.lstrip(b">").startswith(b"From ") else line
                 check_size(len(message))

@@ -156,12 +156,15 @@ class PageReader:
         return _formatted(text, tag, style)
 
     def _is_left_out(self, element: Element, style: Style) -> bool:
-        # A script shows a hidden body when the page has loaded. Wikipedia hides a formula beside its picture.
-        if element.tag == "body" or "mwe-math-mathml" in element.get("class", ""):
+        content = self._contents[element]
+        page = self._contents[element.getroottree().getroot()]
+        is_main_part = element.tag == "body" or (content.has_title and 2 * content.length > page.length)
+        # A script shows the main part when the page has loaded. Wikipedia hides a formula beside its picture.
+        if is_main_part or "mwe-math-mathml" in element.get("class", ""):
             return False
         is_closed = element.tag == "dialog" and element.get("open") is None
         if is_hidden(style):
-            self._counts["hidden"] += self._contents[element].length
+            self._counts["hidden"] += content.length
         return is_closed or is_hidden(style)
 
     def _label(self, item: Element, style: Style) -> str:

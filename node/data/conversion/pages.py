@@ -9,6 +9,7 @@ import zipfile
 from pathlib import Path
 from urllib.parse import unquote
 
+from ..formats.streams import HEAD
 from .charsets import decoded, stated_in_page
 from .mail import text_of_part
 from .office_xml import parse_part
@@ -34,7 +35,9 @@ def convert_page(path: Path, version: int = VERSION) -> Output:
 
 def _unpacked(content: bytes) -> tuple[str, list[str]]:
     """Return the page in an MHTML file and its style sheets. Further pages are frames, such as advertisements."""
-    parts = list(email.message_from_bytes(content.removeprefix(b"\xef\xbb\xbf").lstrip()).walk())
+    # Chrome writes a title of several lines into the headers as it is, which would end them early.
+    start = re.search(rb"(?im)^content-type: *multipart/", content[:HEAD])
+    parts = list(email.message_from_bytes(content[start.start() if start else 0 :]).walk())
     pages = [part for part in parts if part.get_content_type() in ("text/html", "application/xhtml+xml")]
     if not pages:
         raise Unreadable("it holds no web page; save it again")

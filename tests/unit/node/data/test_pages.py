@@ -42,6 +42,7 @@ def converted(tmp_path):
         ("<style>.x{display:none}</style>a<p class=x>b</p><p hidden>c</p><i style='display: none'>d</i>", "a"),
         ("<style>@media print{.x{display:none}}</style><p class=x>a", "a"),
         ("<style>.x{display:none}.open .x{display:block}</style><div class=open><p class=x>a", "a"),
+        ("<style>.app{display:none}</style><div class=app><h1>a</h1></div>", "a"),
         ("<div style='display:flex'><span>12</span><span>34</span></div>", "12 34"),
         ("<nav>a</nav><ul class=menu><li><a href=/>Home</a></ul><p>b</p><footer>c</footer>", "b"),
         ("<ul class=menu><li>Soup 4.50</ul>", "- Soup 4.50"),
@@ -82,7 +83,7 @@ def test_an_mhtml_file_gives_its_first_page_with_its_styles(converted):
     message.set_content("<p>Fähre 10<i class=up>6</i>", subtype="html", charset="cp1252", cte="quoted-printable")
     message.add_related(".up { vertical-align: super }", subtype="css")
     message.add_related("<p>Buy now", subtype="html")
-    assert converted("a.mhtml", bytes(message))[0] == "Fähre 10⁶"
+    assert converted("a.mhtml", b"Subject: Two\nlines\n" + bytes(message))[0] == "Fähre 10⁶"
 
 
 def book(*chapters, **further):
@@ -135,11 +136,13 @@ def test_a_mail_gives_one_body_without_attachments_and_addresses(converted):
     assert converted("a.eml", bytes(message)) == ("Fähre\n\nAsk [address].", ["left out 2 attachments"])
 
 
-def test_a_mailbox_gives_a_row_for_each_message(converted):
+@pytest.mark.parametrize("end", [b"\n", b"\r\n", b"\r"])
+def test_a_mailbox_gives_a_row_for_each_message(converted, end):
     token = "hf_" + "aB3" * 11
     messages = [mail(f"One\nFrom here\n>From there\n{token}"), mail("Win", **{"X-Gmail-Labels": "Spam"}), mail("Two")]
     contents = [*map(bytes, messages), b"Subject: a\n\n\xe4\xf6\n"]
-    text, losses = converted("a.mbox", b"".join(b"From a@b Fri May  3 10:00:00 2024\n" + one for one in contents))
+    mailbox = b"".join(b"From a@b Fri May  3 10:00:00 2024\n" + content for content in contents)
+    text, losses = converted("a.mbox", mailbox.replace(b"\n", end))
     rows = [json.loads(line)["text"] for line in text.split("\n")]
     assert rows == ["Fähre\n\nOne\nFrom here\nFrom there\n[secret]", "Fähre\n\nTwo"]
     assert "1 message in spam" in losses[0]
