@@ -78,6 +78,11 @@ def with_marks(content: bytes) -> bytes:
             groups.pop()
             if len(groups) <= 1:
                 return b"".join([*pieces, content[copied:position]])
+        elif token[0] == b"\\*" and content.startswith(b"\\cs", position):
+            # OpenOffice writes this before a character style, and anydoc would drop the text that follows.
+            if is_text:
+                pieces.append(content[copied : token.start()])
+                copied = position
         elif word == b"bin":
             position += max(number or 0, 0)
         elif word in _NO_TEXT:

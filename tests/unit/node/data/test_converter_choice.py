@@ -46,10 +46,11 @@ def versions(table, *known):
     [
         ("a.pdf", "a", 3),
         ("conversations.json", json.dumps([CHATGPT]), 3),
+        ("a.html", "<p>a", 3),
         ("faq.xlsx", workbook(A=FAQ), None),
         ("a.txt", TEXT, None),
     ],
-    ids=["PDF", "export", "workbook", "text"],
+    ids=["PDF", "export", "page", "workbook", "text"],
 )
 def test_only_a_file_for_the_newest_converters_keeps_older_nodes_out(tmp_path, name, content, converters):
     folder = str(put(tmp_path / "in", {name: content}))

@@ -155,6 +155,7 @@ def test_a_mailbox_gives_a_row_for_each_message(converted, end):
         (r"10{\super 6} H\sub 2\nosupersub O 2\up6 3\up0  {\strike 5}", "10⁶ H₂O 2³ ~~5~~"),
         (r"50 {\f1 m}g {\f1\'b1}2 \'80", "50 μg ±2 €"),
         (r"{\f2 m} 10{\super{\*\bkmkstart x}\endash 3} \u181?g", "m 10⁻³ µg"),
+        (r"a {\b0\*\cs7\cf0 12}", "a 12"),
         (r"a{\v hidden}{\deleted 12}{\header head}b", "ab"),
         (r"a{\super\chftn{\footnote\pard\plain 12}} 3", "a[1] 3\n[1] 12"),
         (r"\trowd\cellx1\cellx2\cellx3\intbl a\cell\cell m{\super 2}\cell\row\pard 7", "a\t\tm²\n7"),
