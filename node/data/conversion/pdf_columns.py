@@ -13,6 +13,8 @@ from .pdf_rows import MAX_STEP, PROSE_WORDS, is_value
 
 MIN_FITTING = 0.8
 """The share of the rows that must have each cell in a column of its own."""
+ALIGNED = 1.0
+"""The points by which the left edges, the right edges or the middles of a column's cells may differ."""
 
 
 class _Row(NamedTuple):
@@ -37,11 +39,19 @@ class _Column:
         self.cells[row] = cell
 
 
+class _Table(NamedTuple):
+    rows: list[_Row]
+    columns: list[_Column]
+    """None are listed if the rows have no common ones."""
+
+
 def keep_empty_cells(pages: list[list[Line]]) -> tuple[list[list[Line]], set[int]]:
     """Return the pages with a tab for each empty cell, and the positions of those with a table of unclear columns."""
     filled = [list(lines) for lines in pages]
-    unclear: set[int] = set()
-    for block, columns in _tables(list(_blocks(pages))):
+    tables = sorted(_tables(list(_blocks(pages))), key=lambda table: table.rows[0][:2])
+    tables = list(_with_wider_columns(tables))
+    unclear = {lower.rows[0].page for upper, lower in itertools.pairwise(tables) if _is_shifted(upper, lower)}
+    for block, columns in tables:
         texts = {row: _in_columns(row.line, columns) for row in block}
         for row, text in texts.items():
             if text is not None:
@@ -55,20 +65,63 @@ def keep_empty_cells(pages: list[list[Line]]) -> tuple[list[list[Line]], set[int
     return filled, unclear
 
 
+def _is_shifted(upper: _Table, lower: _Table) -> bool:
+    """Return whether a table seems to go on with another number of columns."""
+    last = upper.rows[-1]
+    first = lower.rows[0]
+    is_attached = last.page == first.page and _step(last, first) < MAX_STEP
+    are_tables = all(table.columns and len(table.rows) > 2 for table in (upper, lower))
+    has_no_headings = any(is_value(cell.text) for cell in first.line.cells)
+    return is_attached and are_tables and has_no_headings and len(upper.columns) != len(lower.columns)
+
+
 def _goes_on(row: _Row, page: list[Line], columns: list[_Column]) -> bool:
     """Return whether a row has its last cells on further lines, as it has after a cell that is wrapped."""
     line = row.line
     beside = (other for other in page if abs(other.baseline - line.baseline) < 0.75 * line.height)
-    return any(line.right < other.left < columns[-1].right for other in beside)
+    return any(other.right > line.right + line.height and other.left < columns[-1].right for other in beside)
 
 
-def _tables(blocks: list[list[_Row]]) -> Iterator[tuple[list[_Row], list[_Column]]]:
+def _with_wider_columns(tables: list[_Table]) -> Iterator[_Table]:
+    """Give the later parts of a table the columns of its start. High cells and subheadings divide it into blocks."""
+    start = _Table([], [])
+    last_page = 0
+    for table in tables:
+        first = table.rows[0]
+        lines = [row.line for row in table.rows if len(row.line.cells) > 1]
+        is_near = first.page - last_page <= 1 and len(table.columns) < len(start.columns)
+        if is_near and _goes_on_from(lines, start):
+            yield table._replace(columns=start.columns)
+            last_page = table.rows[-1].page
+        else:
+            yield table
+            if table.columns:
+                start = table
+                last_page = table.rows[-1].page
+
+
+def _goes_on_from(lines: list[Line], start: _Table) -> bool:
+    """Return whether rows stand exactly in the columns of a table, and begin with no headings of their own."""
+
+    def is_aligned(cell: Cell) -> bool:
+        above = (other for column in start.columns if column.meets(cell) for other in column.cells.values())
+        shifts = ((cell.left - other.left, cell.right - other.right) for other in above)
+        return any(min(abs(left), abs(right), abs(left + right) / 2) < ALIGNED for left, right in shifts)
+
+    cells = [cell for line in lines for cell in line.cells]
+    has_values = any(is_value(cell.text) for cell in lines[0].cells)
+    is_in_columns = all(_fits(line, start.columns) for line in lines)
+    return has_values and is_in_columns and sum(map(is_aligned, cells)) >= MIN_FITTING * len(cells)
+
+
+def _tables(blocks: list[list[_Row]]) -> Iterator[_Table]:
     """Divide blocks until their rows have common columns, and yield each with those, or with none."""
     while blocks:
         block = blocks.pop()
         counts = Counter(row.page for row in block if len(row.line.cells) > 1)
         rows = [row for row in block if len(row.line.cells) > 1 and counts[row.page] > 1]
         if not rows:
+            yield from (_Table([row], []) for row in block if len(row.line.cells) > 1)
             continue
         # A number above or below a table, such as the page's, is none of its cells.
         inner = {page: list(own) for page, own in itertools.groupby(rows, lambda row: row.page)}
@@ -81,7 +134,7 @@ def _tables(blocks: list[list[_Row]]) -> Iterator[tuple[list[_Row], list[_Column
             at = block.index(cut)
             blocks += [block[:at], block[at:]]
         else:
-            yield block, columns if is_grid else []
+            yield _Table(block, columns if is_grid else [])
 
 
 def _has_value(row: _Row) -> bool:

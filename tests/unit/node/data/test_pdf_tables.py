@@ -85,6 +85,11 @@ def test_a_row_that_goes_on_after_a_wrapped_cell_has_no_empty_cells_at_its_end(r
     assert read(drawn(FEES) + wrapped)[0][5:] == [["12/03/2024", "Ed and"], ["Flo"], ["", "", "E5", "30"]]
 
 
+def test_rows_after_a_wide_gap_keep_the_columns_of_their_table(read):
+    more = [["Senior", "", "30"], ["Crew", "", "20"]]
+    assert read(drawn(PRICES) + drawn(more, top=480) + drawn(more[:1], top=380)) == (PRICES + more + more[:1], [])
+
+
 def test_two_tables_have_their_own_columns(read):
     assert read(drawn(FEES) + drawn(PRICES, top=515, lefts=(50, 250, 450))) == (FEES + PRICES, [])
 
@@ -125,6 +130,11 @@ def test_columns_that_may_be_a_table_are_named(tmp_path, monkeypatch, rows, orde
     (tmp_path / "fees.pdf").write_bytes(pdf(drawn(rows, order)))
     warning = "fees.pdf: the columns on page 1 are read one after another, so a table there loses its rows"
     assert warning in survey(tmp_path / "fees.pdf", converters=3).warnings
+
+
+def test_a_table_that_goes_on_with_other_columns_is_named(read):
+    losses = read(drawn(FEES) + drawn([row[:3] for row in FEES[1:]], top=515, lefts=(90, 215, 390)))[1]
+    assert losses == ["a table on page 1 has unclear columns, so its empty cells may leave no trace"]
 
 
 def test_a_table_without_common_columns_is_named(read):
