@@ -15,8 +15,8 @@ from atoll.protocol.base.units import several
 from atoll.protocol.sync.file_list import OnProgress
 
 from .candidates import Candidate, Selection
-from .conversion.output import Unreadable
-from .conversion.store import CHAT_EXPORT, WORKBOOK, Kind, convert, kind_of, version_for
+from .conversion.output import SECOND, Unreadable
+from .conversion.store import CHAT_EXPORT, WORKBOOK, Kind, convert, has_newer_text, kind_of, version_for
 from .export_files import NOT_CONVERSATIONS, is_vendors_name, rest_as_released, rest_of_exports
 from .formats.columns import is_examples
 from .formats.documents import find_columns
@@ -147,6 +147,7 @@ def _convert_all(selection: Selection, kinds: dict[str, Kind], config: DataConfi
     done = 0
     files = []
     refusals = []
+    outdated = []
     losses = []
     for file in selection.files:
         if file.name not in kinds:
@@ -163,6 +164,8 @@ def _convert_all(selection: Selection, kinds: dict[str, Kind], config: DataConfi
             refusals.append(f"{file.name} ({error})")
             continue
         losses += [f"{file.name}: {loss}" for loss in conversion.losses]
+        if version_for(config) == SECOND and has_newer_text(_path(file), kinds[file.name], SECOND):
+            outdated.append(file.name)
         del selection.found[file.name]
         parts = _plain_forms(file, kinds[file.name], conversion.parts)
         for part in parts:
@@ -176,6 +179,11 @@ def _convert_all(selection: Selection, kinds: dict[str, Kind], config: DataConfi
         selection.warnings.append(f"cannot convert {several(len(refusals), 'file')}: {listing(refusals)}")
     if losses:
         selection.warnings.append(listing(losses))
+    if outdated:
+        selection.warnings.append(
+            f"the run reads {listing(outdated)} as atoll 0.9.0 did, which loses the rows or empty cells of tables and "
+            "the words in ChatGPT's links; a new run with data.converters = 3 (protocol 11) keeps them"
+        )
 
 
 def _plain_forms(file: Candidate, kind: Kind, parts: dict[str, Path]) -> list[Candidate]:

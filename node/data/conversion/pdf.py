@@ -82,7 +82,7 @@ def _with_whole_tables(drawn: list[list[Line]]) -> tuple[list[list[Line]], list[
     pages, losses = remove_headers([lines for lines, _ in joined])
     pages, unclear = keep_empty_cells(pages)
     if apart := {number for number, (_, is_doubtful) in enumerate(joined) if is_doubtful}:
-        losses.append(f"the columns on {_named(apart)} are read one after another, so a table there loses its rows")
+        losses.append(f"the columns on {_named(apart)} are read one after another, so a table there may lose its rows")
     if unclear:
         losses.append(f"a table on {_named(unclear)} has unclear columns, so its empty cells may leave no trace")
     return pages, losses

@@ -223,8 +223,9 @@ def _is_one_column(left: _Column, right: _Column, height: float) -> bool:
         return False
     upper, lower = sorted((left.cells, right.cells), key=min)
     is_heading = max(upper) < min(lower) and not any(is_value(cell.text) for cell in upper.values())
+    is_title = 0 in upper and not is_value(upper[0].text) and all(is_value(cell.text) for cell in lower.values())
     is_first_row = list(upper) == [0] and len(lower) > 1
-    return is_heading or is_first_row or right.left - left.right < height / 2
+    return is_heading or is_title or is_first_row or right.left - left.right < height / 2
 
 
 def _fits(line: Line, columns: list[_Column]) -> bool:

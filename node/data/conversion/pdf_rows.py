@@ -24,6 +24,8 @@ MAX_STEP = 4
 """The largest distance from one line of a table to the next, in heights of its text."""
 WRAP_STEP = 1.4
 """The same for the lines of one cell."""
+MIN_STEP = 0.7
+"""Lines that are closer are the parts of a formula."""
 _NUMBERS = re.compile(r"[\d.,]+( [\d.,]+){2,}")
 
 _Pairs = list[tuple[int, int]]
@@ -232,10 +234,15 @@ def _is_table(one: list[Line], other: list[Line]) -> bool:
         return False
     if _has_cells(one) or _has_cells(other):
         column = other if _has_cells(one) else one
-        return _has_values(column) or not (_is_one_cell(column) or _is_list(column))
+        return _has_values(column) or not (_is_one_cell(column) or _is_list(column) or _has_sentence(column))
     if _counts_lines(one) or _is_one_cell(one) or _is_one_cell(other):
         return False
     return _has_values(one) or _has_values(other)
+
+
+def _has_sentence(side: list[Line]) -> bool:
+    """Return whether a line is prose. The short last lines of paragraphs may be level with a table beside them."""
+    return any(_is_prose([line]) for line in side)
 
 
 def _is_list(side: list[Line]) -> bool:
@@ -243,14 +250,15 @@ def _is_list(side: list[Line]) -> bool:
 
 
 def _may_be_table(one: list[Line], other: list[Line]) -> bool:
+    if not MIN_STEP < _step(one) < MAX_STEP:
+        return False
     if len(one) < MIN_ROWS:
-        return _step(one) < MAX_STEP and any(all(is_value(line.text) for line in side) for side in (one, other))
+        return any(all(is_value(line.text) for line in side) for side in (one, other))
     if _is_prose(one) or _is_prose(other):
         return any(_has_values(side) and not _counts_lines(side) for side in (one, other))
     if _has_values(one) or _has_values(other):
-        return _step(one) < MAX_STEP
-    is_text = any(_is_one_cell(side) or _is_list(side) for side in (one, other))
-    return _step(one) < MAX_STEP and not is_text
+        return True
+    return not any(_is_one_cell(side) or _is_list(side) for side in (one, other))
 
 
 def _is_close(upper: Line, lower: Line) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import filecmp
 import functools
 import hashlib
 import os
@@ -101,6 +102,16 @@ def convert(path: Path, kind: Kind, version: int = VERSION) -> Conversion:
     folder = cache_home() / "converted" / f"{digest}-{version}{kind.suffix}"
     record = _stored(folder) or _write(path, kind, version, folder)
     return Conversion({name: folder / str(number) for number, name in enumerate(record.sizes)}, record.losses)
+
+
+def has_newer_text(path: Path, kind: Kind, version: int) -> bool:
+    """Return whether the newest converter gives a file another text than ``version``, which can convert it."""
+    if kind.revised <= version:
+        return False
+    with contextlib.suppress(Unreadable):
+        older, newer = (convert(path, kind, each).parts.values() for each in (version, VERSION))
+        return not all(filecmp.cmp(*pair, shallow=False) for pair in zip(older, newer, strict=False))
+    return True
 
 
 @functools.lru_cache(maxsize=1 << 16)

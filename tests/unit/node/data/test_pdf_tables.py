@@ -105,6 +105,12 @@ def test_columns_of_prose_stay_one_after_the_other(read):
     assert read(page)[1] == []
 
 
+def test_the_ends_of_paragraphs_do_not_join_a_table_beside_them(read):
+    rows = [[text, *cells] for text, cells in zip([PROSE[0], "and stays.", "Or not."], FEES[1:], strict=False)]
+    page = drawn([row[:3] for row in rows], ORDERS["the first column first"], lefts=(50, 300, 400), step=24)
+    assert read(page)[0] == read(page, version=SECOND)[0]
+
+
 def test_the_numbers_of_lines_do_not_enter_their_prose(read):
     page = drawn([[str(number), line] for number, line in enumerate(PROSE, 1)], ORDERS["by columns"])
     assert read(page) == read(page, version=SECOND)
@@ -128,12 +134,18 @@ def test_columns_that_may_be_a_table_are_named(tmp_path, monkeypatch, rows, orde
     monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
     order = ORDERS.get(order, lambda row, column: (column > 1, row, column))
     (tmp_path / "fees.pdf").write_bytes(pdf(drawn(rows, order)))
-    warning = "fees.pdf: the columns on page 1 are read one after another, so a table there loses its rows"
+    warning = "fees.pdf: the columns on page 1 are read one after another, so a table there may lose its rows"
     assert warning in survey(tmp_path / "fees.pdf", converters=3).warnings
 
 
+def test_a_heading_stays_with_its_numbers_although_they_do_not_stand_below_it(read):
+    more = [row[:3] for row in FEES[1:]]
+    assert read(drawn(FEES) + drawn(more, top=515, lefts=(90, 215, 390)))[0][:5] == FEES
+
+
 def test_a_table_that_goes_on_with_other_columns_is_named(read):
-    losses = read(drawn(FEES) + drawn([row[:3] for row in FEES[1:]], top=515, lefts=(90, 215, 390)))[1]
+    more = [[date, "Paid by the club for all", paid] for date, _, _, paid in FEES[1:]]
+    losses = read(drawn(FEES) + drawn(more, top=515, lefts=(50, 200, 400)))[1]
     assert losses == ["a table on page 1 has unclear columns, so its empty cells may leave no trace"]
 
 
@@ -150,6 +162,18 @@ def test_no_order_of_drawing_loses_or_repeats_a_cell(read, seed):
     generator = random.Random(seed)
     rows, _ = read(drawn(FEES, lambda row, column: generator.random()))
     assert sorted(word for row in rows for cell in row for word in cell.split()) == sorted(itertools.chain(*FEES))
+
+
+@pytest.mark.parametrize(
+    ("rows", "converters", "is_named"), [(PRICES, None, True), (PRICES, 3, False), (FEES, None, False)]
+)
+def test_a_run_with_older_converters_names_the_files_that_lose_by_them(
+    tmp_path, monkeypatch, rows, converters, is_named
+):
+    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
+    (tmp_path / "fees.pdf").write_bytes(pdf(drawn(rows)))
+    warnings = survey(tmp_path / "fees.pdf", converters=converters).warnings
+    assert any("reads fees.pdf as atoll 0.9.0 did" in warning for warning in warnings) == is_named
 
 
 def test_a_run_of_0_9_0_keeps_its_text(read):
