@@ -51,7 +51,8 @@ def generate(
         bool, option("--chat", "Answer --prompt in the run's chat template, or without it hold a conversation.")
     ] = False,
     system: Annotated[
-        str | None, option("--system", "The system message of --chat.", "TEXT", default="the one of the run's data")
+        str | None,
+        option("--system", "The system message of --chat; '' omits it.", "TEXT", default="the one of the run's data"),
     ] = None,
     held_out: Annotated[
         int | None,
@@ -114,9 +115,7 @@ def generate(
         else:
             _print_answers(rows, found.metadata.outer_step)
         return 0
-    if system is None:
-        system = found.data.system_prompt or None
-    messages = [] if system is None else [{"role": "system", "content": repair_text(system)}]
+    messages = _opening(found, system)
     if is_conversation:
         answerer = _chat_model(found, messages, device)
         converse(partial(answerer.stream, tokens=length, temperature=temperature, seed=seed), messages)
@@ -131,6 +130,24 @@ def generate(
         # A model can produce any byte, so keep escape sequences away from the terminal.
         typer.echo(readable(text) if sys.stdout.isatty() else text)
     return 0
+
+
+def _opening(found: Checkpoint, system: str | None) -> Messages:
+    """Return what precedes the first question, so that the prompt is the one that the exported template writes."""
+    from atoll.node.data.tokens.templates import template_of
+    from atoll.node.data.tokens.tokenizer import load_tokenizer
+    from atoll.node.models.catalog import spec_of
+    from atoll.node.organiser.exports.default_prompt import has_default_prompt
+
+    trained = found.data.system_prompt
+    if system is None:
+        return [{"role": "system", "content": trained}] if trained else []
+    if trained and not system:
+        template = template_of(load_tokenizer(spec_of(found.model).tokenizer_folder()), found.data)
+        # If the run began with an export, only the empty message turns off that export's default.
+        if not has_default_prompt(template or ""):
+            return []
+    return [{"role": "system", "content": repair_text(system)}]
 
 
 def _chat_model(found: Checkpoint, opening: Messages, device: str) -> Answerer:

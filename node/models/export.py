@@ -67,6 +67,16 @@ class Metadata:
 
 
 @dataclass(frozen=True)
+class EarlierData:
+    """Data that a run trained on before its organiser changed it."""
+
+    data: dict[str, str | int | float | bool]
+    """The ``[data]`` table, without its chat template and its system prompt."""
+    last_step: int
+    """The last outer step that was trained on it."""
+
+
+@dataclass(frozen=True)
 class Provenance:
     """Where the weights come from, for the model card. It is stored in the safetensors header, where readers of format
     1 that do not know it ignore it."""
@@ -74,7 +84,7 @@ class Provenance:
     commit: str = ""
     """The id of the commit, in hex."""
     data: dict[str, str | int | float | bool] = field(default_factory=dict)
-    """The ``[data]`` table."""
+    """The ``[data]`` table of the phase that has trained the last outer step."""
     contributors: dict[str, str] = field(default_factory=dict)
     """The public names, by peer id, of the contributors, as far as the writer knows them."""
     inner: dict[str, str | int | float | bool] = field(default_factory=dict)
@@ -92,6 +102,8 @@ class Provenance:
     """What the organiser has stated with ``atoll host --license``, if the writer knows of it."""
     revoked: dict[str, int] = field(default_factory=dict)
     """For each member that has failed its audits, the counted tokens that were taken from its credits."""
+    earlier_data: list[EarlierData] = field(default_factory=list)
+    """What the run trained on before ``data``, oldest first. Releases up to 0.9.0 did not record it."""
 
     @classmethod
     def of(cls, manifest: Manifest, commit: str, contributors: Mapping[str, str]) -> Provenance:

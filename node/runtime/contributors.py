@@ -25,6 +25,7 @@ from atoll.protocol.wire.messages import NO_DIGEST
 from atoll.protocol.wire.peer_records import Record
 from atoll.protocol.wire.transport import PeerId
 
+from .data_history import with_data_history
 from .session import Session
 
 UNKNOWN_AUDITS = "the auditor's records are not available, so the model card may credit work that failed its audits"
@@ -113,7 +114,7 @@ async def whole_checkpoint(
         ask_results(transport, bootstrap, validated_since(phase, outer_step), outer_step),
         ask_license(transport, bootstrap),
     )
-    provenance = replace(provenance, results=results, license=stated)
+    provenance = replace(with_data_history(provenance, phase, outer_step), results=results, license=stated)
     metadata = Metadata.at(manifest.first, whole.position, whole.digest.hex())
     return Checkpoint(whole.params, read_model_table(manifest.model), metadata, provenance)
 

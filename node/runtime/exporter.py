@@ -18,6 +18,7 @@ from atoll.protocol.rules.commits import Position
 
 from .cadence import Cadence
 from .contributors import audited, commit_of, credited, credits_at
+from .data_history import with_data_history
 from .session import Session
 
 EXPORTS = 4
@@ -88,6 +89,7 @@ class Exporter:
         metadata = checkpoint.Metadata.at(session.manifest.first.chains[session.stage], position, digest)
         commit = commit_of(session.phase, session.stage, position)
         provenance = checkpoint.Provenance.of(session.manifest, commit, self._contributors)
+        provenance = with_data_history(provenance, session.phase, position.head.outer_step)
         try:
             credits = await aside(partial(credits_at, session.folder, session.phase, {session.stage: position}))
             provenance = credited(provenance, credits)

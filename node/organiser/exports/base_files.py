@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +18,10 @@ from atoll.node.models.files import read_settings
 from atoll.protocol.base.errors import ConfigError
 
 CONFIG, TOKENIZER_CONFIG = "config.json", "tokenizer_config.json"
+_ESCAPES = str.maketrans({"\\": "\\\\", '"': '\\"', "\n": "\\n", "\r": "\\r"})
+"""Jinja reads JSON's ``\\uXXXX`` too, but llama.cpp does not."""
+_WITHIN_KEYWORDS = re.compile(r"(?<=[<\[{_])(?=.)|(?<=devel)(?=oper)")
+"""Tools search a template's source for markers and names, such as ``</think>``, to learn what it supports."""
 
 
 def keep_configuration(base: Path, folder: Path, dtype: str) -> None:
@@ -65,6 +71,32 @@ def set_template(folder: Path, template: str) -> None:
     update_json(folder / TOKENIZER_CONFIG, chat_template=template)
 
 
+def edit_templates(folder: Path, tokenizer: PretrainedTokenizer, edit: Callable[[str], str]) -> None:
+    """Apply ``edit`` to the chat template of the tokenizer in ``folder``, or to each if it has several named ones."""
+    found = tokenizer.backend.chat_template
+    if isinstance(found, dict):
+        named = [{"name": name, "template": edit(template)} for name, template in found.items()]
+        update_json(folder / TOKENIZER_CONFIG, chat_template=named)
+    elif found and (edited := edit(found)) != found:
+        set_template(folder, edited)
+
+
+def jinja_text(text: str) -> str:
+    """Return a Jinja expression of one line whose value is ``text``, and in which no tool finds a keyword."""
+    pieces = ", ".join(map(_jinja_string, _WITHIN_KEYWORDS.split(text)))
+    return f"[{pieces}] | join"
+
+
+def _jinja_string(text: str) -> str:
+    return f'"{text.translate(_ESCAPES)}"'
+
+
+def with_variable(template: str, name: str, value: str) -> str:
+    """Return a template in which a variable that it uses has this value, whatever the caller gives."""
+    line = "{% set " + name + " = " + _jinja_string(value) + " %}\n"
+    return line + template if name in template and line not in template else template
+
+
 def list_added_tokens(folder: Path, tokenizer: PretrainedTokenizer) -> None:
     """List the tokens that a SentencePiece model lacks. Converters read that model instead of ``tokenizer.json``."""
     if not (folder / "tokenizer.model").exists():
@@ -90,8 +122,7 @@ def set_end_of_turn(folder: Path, tokenizer: PretrainedTokenizer, token: int, te
         settings["text_config"]["eos_token_id"] = token
     write_json(folder / CONFIG, settings | {"eos_token_id": token})
     if "eos_token" in template:  # The template must go on writing the token that was trained.
-        trained = json.dumps(tokenizer.backend.eos_token or "", ensure_ascii=False)
-        set_template(folder, "{% set eos_token = " + trained + " %}\n" + template)
+        set_template(folder, with_variable(template, "eos_token", tokenizer.backend.eos_token or ""))
 
 
 def add_older_forms(folder: Path) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import atoll
@@ -53,7 +53,7 @@ def model_card(config: AnyModelConfig, record: Mapping[str, Any], location: str)
         header.append(f"base_model: {record['base_model']}")
     header += _license_header(record)
     data = record["data"]
-    if datasets := _hub_datasets(data):
+    if datasets := _hub_datasets([*(entry["data"] for entry in record.get("earlier_data", ())), data]):
         header.append(f"datasets: {json.dumps(datasets)}")
     public = config.model_copy(update={"name": record["model"]["name"]}) if "name" in record["model"] else config
     facts = {
@@ -76,11 +76,10 @@ def model_card(config: AnyModelConfig, record: Mapping[str, Any], location: str)
         ["## Results"],
         *_results(record),
         ["## Data"],
-        _describe_data(data, is_own_loop=is_module(record["model"])),
-        _sources(data),
+        *_data(record),
         ["## Use"],
         ["```python", *usage_of(record, location), "```"],
-        *_system_prompt(data),
+        *_system_prompt(record),
         ["## Licence"],
         _licenses(record),
         ["## Contributors"],
@@ -103,11 +102,15 @@ def usage_of(record: Mapping[str, Any], location: str) -> list[str]:
     return usage
 
 
-def _system_prompt(data: Mapping[str, Any]) -> list[list[str]]:
+def _system_prompt(record: Mapping[str, Any]) -> list[list[str]]:
     """Return the paragraphs that quote the system prompt of the data. Markup has no effect in an indented block."""
+    data = record["data"]
     if not data.get("system_prompt"):
         return []
     lines = [f"    {line}" for line in readable(data["system_prompt"]).splitlines()]
+    if record.get("default_system_prompt"):
+        use = "The chat template adds it, unless you give a system message of your own. An empty one leaves it out."
+        return [["The model was trained with this system prompt:"], lines, [use]]
     return [["The model was trained with this system prompt, so begin each conversation with it:"], lines]
 
 
@@ -199,8 +202,26 @@ def _results(record: Mapping[str, Any]) -> list[list[str]]:
     return [rows, notes]
 
 
-def _hub_datasets(data: Mapping[str, Any]) -> list[str]:
-    found = (re.match(r"hf://(?:datasets/)?([\w.-]+/[\w.-]+)", path) for path in split_paths(data.get("path")))
+def _data(record: Mapping[str, Any]) -> list[list[str]]:
+    """Return the paragraphs of that section. If the run's data has changed, each has a heading with its steps."""
+    is_own_loop = is_module(record["model"])
+    earlier = [] if is_own_loop else record.get("earlier_data", [])
+    paragraphs = []
+    first = 1
+    for entry in [*earlier, {"data": record["data"], "last_step": record["outer_step"]}]:
+        last = entry["last_step"]
+        if earlier:
+            paragraphs.append(
+                [f"### Outer step {last:,}" if first == last else f"### Outer steps {first:,} to {last:,}"]
+            )
+        paragraphs += [_describe_data(entry["data"], is_own_loop=is_own_loop), _sources(entry["data"])]
+        first = last + 1
+    return paragraphs
+
+
+def _hub_datasets(tables: Sequence[Mapping[str, Any]]) -> list[str]:
+    paths = [path for data in tables for path in split_paths(data.get("path"))]
+    found = (re.match(r"hf://(?:datasets/)?([\w.-]+/[\w.-]+)", path) for path in paths)
     return list(dict.fromkeys(match[1] for match in found if match))
 
 

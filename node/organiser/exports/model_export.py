@@ -40,7 +40,9 @@ from .base_files import (
     update_json,
     write_json,
 )
+from .default_prompt import is_default_in, set_default_prompt
 from .earlier_export import clear_for_export, file_hashes
+from .gguf_tokenizer import complete_tokenizer
 from .licenses import Terms, inherited_terms, stated_terms, write_terms
 from .model_card import model_card
 from .modelfile import GGUF_FILE, MODELFILE, modelfile
@@ -209,6 +211,9 @@ def _write_settings(checkpoint: Checkpoint, temporary: Path, final: Path, is_ada
     _write_text_settings(checkpoint, tokenizer, folders)
     if not is_adapter:
         _write_for_converters(checkpoint, tokenizer, temporary)
+        complete_tokenizer(temporary)
+    if checkpoint.data.system_prompt:
+        set_default_prompt(temporary, checkpoint.data.system_prompt)
     is_on_hub = isinstance(config, HFModelConfig) and config.revision is not None and not config.from_scratch
     return Written("peft" if is_adapter else "transformers", base=str(config.to_table()["name"]) if is_on_hub else None)
 
@@ -225,6 +230,8 @@ def _write_record(
     record |= {"format": written.format, "dtype": dtype, "multimodal": is_multimodal}
     record |= {"loader": written.loader, "base_model": written.base, "licenses": licenses}
     record["model"], record["data"] = _without_folders(record["model"]), _without_folders(record["data"])
+    record["earlier_data"] = [entry | {"data": _without_folders(entry["data"])} for entry in record["earlier_data"]]
+    record["default_system_prompt"] = bool(checkpoint.data.system_prompt) and is_default_in(temporary)
     record["files"] = sorted({*os.listdir(temporary), "README.md", RECORD_FILE})
     (temporary / "README.md").write_text(model_card(config, record, location), "utf-8")
     record["blake3"] = file_hashes(temporary)
@@ -253,7 +260,7 @@ def _write_text_settings(checkpoint: Checkpoint, tokenizer: Tokenizer, folders: 
         write_json(folder / GENERATION_CONFIG, generation)
         for file in processor.glob("*.json") if processor is not None else ():
             # A processor would prefer this file to a template that the run has brought.
-            if file.name != "chat_template.json" or not has_own_template:
+            if file.name != "chat_template.json" or not (has_own_template or data.system_prompt):
                 shutil.copyfile(file, folder / file.name)
         if isinstance(config, ModelConfig):
             update_json(folder / "config.json", eos_token_id=tokenizer.end_of_text)

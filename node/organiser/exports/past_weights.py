@@ -50,7 +50,7 @@ from atoll.protocol.wire.transition import Base
 from atoll.protocol.wire.transport import PeerId, Transport
 
 from ..drafts.scaling import is_lora
-from .saved_weights import MissingStep, read_weights, state_folders_at, with_records
+from .saved_weights import MissingStep, read_weights, state_folders_at, with_phases, with_records
 from .state_folders import is_state_folder, open_unlocked, read_phases
 
 STATES = 4
@@ -375,7 +375,7 @@ async def read_wanted_now(path: Path, wanted: Wanted) -> Checkpoint:
             holder, whole = await _whole_at(archive, phase, missing.outer_step)
         except MissingStep as also:
             raise MissingStep(missing.outer_step, [*missing.ranges, *also.ranges]) from None
-        found = with_records(_as_checkpoint(folder, holder, whole), folders)
+        found = with_records(with_phases(_as_checkpoint(folder, holder, whole), phase), folders)
     wanted.note_progress(phase, found.metadata.outer_step)
     if folder is not None and wanted.is_mean(phase, found.metadata.outer_step):
         archive = archive or _FolderArchive(folder, phase)
@@ -431,7 +431,7 @@ async def download_wanted(
             raise CheckpointError("--step needs an archive, and none has answered; export a state folder instead")
         holder, whole = await _whole_at(archive, session.phase, wanted.outer_step)
         await fetch_stage_files(session, holder, bootstrap, timeout)
-        found = await whole_checkpoint(session, holder, whole, bootstrap)
+        found = with_phases(await whole_checkpoint(session, holder, whole, bootstrap), session.phase)
     return await _mean(archive, session.phase, found, wanted)
 
 

@@ -23,6 +23,7 @@ from atoll.node.models.huggingface.lora import ADAPTER_CONFIG, ADAPTER_WEIGHTS, 
 from atoll.node.models.spec import ModelSpec
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.runtime.contributors import UNKNOWN_AUDITS, audited, commit_of, credited, logged_contributors
+from atoll.node.runtime.data_history import with_data_history
 from atoll.node.runtime.session import MANIFEST_FILE
 from atoll.protocol.archive.history import HISTORY_FOLDER
 from atoll.protocol.archive.restore_points import describe_ranges
@@ -140,6 +141,11 @@ def with_records(found: Checkpoint, folders: Sequence[Path]) -> Checkpoint:
     return replace(found, provenance=provenance)
 
 
+def with_phases(found: Checkpoint, phase: Phase) -> Checkpoint:
+    """Return a checkpoint with the data of the phases that have trained it. ``phase`` is the run's newest."""
+    return replace(found, provenance=with_data_history(found.provenance, phase, found.metadata.outer_step))
+
+
 def _with_names(provenance: Provenance, folders: Sequence[Path]) -> Provenance:
     """Give the contributors their newest names. Without complete credits, add those that the event logs show."""
     known = provenance.contributors
@@ -187,7 +193,7 @@ def _newest(path: Path, folders: list[Path], outer_step: int | None = None) -> C
             f"the run has continued from outer step {phase.outer_step}, and {path} holds no trained weights from there "
             "on; give the run's address"
         )
-    return _joined(path, phase.manifest, folders, sources, outer_step)
+    return with_phases(_joined(path, phase.manifest, folders, sources, outer_step), phase)
 
 
 def join_chains(

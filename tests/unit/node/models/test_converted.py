@@ -5,14 +5,16 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import torch
 import transformers
 
+from atoll.node.commands.generate import _opening
 from atoll.node.data.loader import open_samples
+from atoll.node.data.tokens.templates import chat_prompt
+from atoll.node.data.tokens.tokenizer import load_tokenizer
 from atoll.node.models.catalog import spec_of
 from atoll.node.organiser.drafts.manifest_verify import verify
 from atoll.node.organiser.drafts.model_turns import new_run
@@ -23,6 +25,7 @@ from tests.support import tiny_models
 
 from .hf_models import checkpoint
 from .local_servers import converter, free_port, program, serving
+from .preset_exports import PROMPT, exported, preset, system, write_llama_tokenizer
 
 pytestmark = [pytest.mark.long, pytest.mark.hub, pytest.mark.timeout(900)]
 
@@ -43,6 +46,16 @@ KINDS = {
     "added-tokens": {"model": "base", "chat_template": OWN_MARKERS},
 }
 STEPS = 120
+FAMILIES = {
+    "bytes": {},
+    "bytes-padded": {"vocab": 320},
+    "llama": {"tokenizer": write_llama_tokenizer},
+    "llama-padded": {"tokenizer": write_llama_tokenizer, "vocab": 384},
+    "gpt2": {"tokenizer": "distilbert/distilgpt2"},
+    "gpt2-padded": {"tokenizer": "distilbert/distilgpt2", "vocab": 50304},
+    "smollm2": {"tokenizer": CHAT_MODEL},
+    "smollm2-padded": {"tokenizer": CHAT_MODEL, "vocab": 49216},
+}
 
 
 def write_base(folder):
@@ -58,13 +71,21 @@ def write_base(folder):
 
 
 @pytest.fixture(scope="module")
-def tools(tmp_path_factory):
+def llama_cpp(tmp_path_factory):
+    """Return a function that converts an export, and returns the context in which llama.cpp serves it."""
     folder = tmp_path_factory.mktemp("tools")
-    return SimpleNamespace(
-        llama=program("llama-server", "llama.cpp=*=cpu*", folder / "llama"),
-        ollama=program("ollama", "ollama=*=cpu*", folder / "ollama"),
-        convert=converter(folder),
-    )
+    server, convert = program("llama-server", "llama.cpp=*=cpu*", folder / "llama"), converter(folder)
+
+    def serve(out):
+        port, gguf = free_port(), convert(out, out / "model.gguf")
+        return serving([server, "-m", gguf, "--host", "127.0.0.1", "--port", port, "-t", 1], port, "/health")
+
+    return serve
+
+
+@pytest.fixture(scope="module")
+def ollama(tmp_path_factory):
+    return program("ollama", "ollama=*=cpu*", tmp_path_factory.mktemp("tools") / "ollama")
 
 
 def trained_export(flags, folder):
@@ -83,7 +104,7 @@ def trained_export(flags, folder):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_tokens_the_answer_and_the_stop_are_those_of_transformers(kind, tools, tmp_path):
+def test_the_tokens_the_answer_and_the_stop_are_those_of_transformers(kind, llama_cpp, ollama, tmp_path):
     out = trained_export(KINDS[kind], tmp_path)
     tokenizer = transformers.AutoTokenizer.from_pretrained(out)
     question, is_chat = [{"role": "user", "content": QUESTION}], kind != "bytes"
@@ -98,8 +119,7 @@ def test_the_tokens_the_answer_and_the_stop_are_those_of_transformers(kind, tool
     *answer, stop = model.generate(torch.tensor([ids]), max_new_tokens=24, do_sample=False)[0, len(ids) :].tolist()
     assert (tokenizer.decode(answer), stop) == (ANSWER, tokenizer.eos_token_id)
 
-    port, gguf = free_port(), tools.convert(out, out / "model.gguf")
-    with serving([tools.llama, "-m", gguf, "--host", "127.0.0.1", "--port", port, "-t", 1], port, "/health") as post:
+    with llama_cpp(out) as post:
         for text in (prompt, TEXT):
             assert post("/tokenize", content=text, add_special=True)["tokens"] == tokenizer.encode(text)
         found = post("/completion", prompt=prompt, temperature=0, n_predict=24, return_tokens=True)
@@ -109,8 +129,8 @@ def test_the_tokens_the_answer_and_the_stop_are_those_of_transformers(kind, tool
 
     port = free_port()
     env = os.environ | {"HOME": str(tmp_path), "OLLAMA_HOST": f"127.0.0.1:{port}", "OLLAMA_NO_CLOUD": "1"}
-    with serving([tools.ollama, "serve"], port, "/", env) as post:
-        subprocess.run([tools.ollama, "create", "reef", "-f", out / "Modelfile"], check=True, env=env)
+    with serving([ollama, "serve"], port, "/", env) as post:
+        subprocess.run([ollama, "create", "reef", "-f", out / "Modelfile"], check=True, env=env)
         settings = {"model": "reef", "stream": False, "options": {"temperature": 0, "num_predict": 24, "num_thread": 1}}
         found = post("/api/chat", messages=question if is_chat else [{"role": "user", "content": prompt}], **settings)
         assert (found["message"]["content"], found["done_reason"]) == (ANSWER, "stop")
@@ -120,3 +140,25 @@ def test_the_tokens_the_answer_and_the_stop_are_those_of_transformers(kind, tool
         for messages in (dialogue, dialogue[1:]) if is_chat else ():
             found = post("/api/chat", messages=messages, _debug_render_only=True, **settings)
             assert found["_debug_info"]["rendered_template"] == rendered(messages)
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_a_conversation_has_one_prompt_in_generate_transformers_and_llama_cpp(family, llama_cpp, tmp_path):
+    table, out = dict(FAMILIES[family]), tmp_path / "out"
+    if callable(table.get("tokenizer")):
+        table["tokenizer"] = table["tokenizer"](tmp_path / "tokenizer")
+    own_template = {"chat_template": None} if family == "smollm2" else {}  # It has a default of its own.
+    found = exported(preset(**table), out, **own_template)
+    trained = load_tokenizer(spec_of(found.model).tokenizer_folder())
+    tokenizer = transformers.AutoTokenizer.from_pretrained(out)
+    question = {"role": "user", "content": QUESTION}
+    with llama_cpp(out) as post:
+        for text in (TEXT, PUNCTUATED, tiny_models.sentences(20)):
+            assert post("/tokenize", content=text, add_special=True)["tokens"] == trained.start + trained.encode(text)
+        for given in (None, "", "Be brief", PROMPT):
+            messages = [question] if given is None else [system(given), question]
+            ids = chat_prompt(trained, [*_opening(found, given), question], found.data)
+            assert tokenizer.apply_chat_template(messages, add_generation_prompt=True)["input_ids"] == ids
+            prompt = post("/apply-template", messages=messages)["prompt"]
+            assert post("/tokenize", content=prompt, add_special=True)["tokens"] == ids
+            assert post("/v1/chat/completions", messages=messages, max_tokens=0)["usage"]["prompt_tokens"] == len(ids)

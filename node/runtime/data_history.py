@@ -1,0 +1,58 @@
+"""Finds the data that a run's weights were trained on up to their own outer step, for exports and model cards."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from atoll.node.models.export import EarlierData, Provenance
+from atoll.protocol.archive.restore_points import segments
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.phases import Phase
+
+_INCIDENTAL = ("positions", "epoch_units", "mix_mb", "fill", "system_prompt")
+"""The keys of ``[data]`` that can change while the same data is trained in the same way."""
+_OF_PROMPTS = ("chat_template", "system_prompt")
+
+
+def with_data_history(provenance: Provenance, phase: Phase, outer_step: int) -> Provenance:
+    """Return ``provenance`` with the settings that have trained an outer step which ``phase`` has reached.
+
+    The step at which a phase starts was trained by an earlier one. What a rewind has abandoned is left out.
+    """
+    trained: list[tuple[Manifest, int]] = []  # Each with the last step that it has trained.
+    later: list[Manifest] = []
+    for chain, end in segments(phase, 0):
+        last_step = outer_step if end is None else min(end.head.outer_step, outer_step)
+        if chain.start.head.outer_step < last_step:
+            trained.append((chain, last_step))
+            later = []
+        else:
+            later.append(chain)
+    if not trained:
+        trained = [(phase.first, 0)]
+
+    manifest = trained[-1][0]
+    data = dict(manifest.data)
+    for chain in later:  # The organiser may have corrected or withdrawn the system prompt of the same data.
+        if not _is_same(chain.data, data):
+            break
+        data = _without(data, "system_prompt")
+        if "system_prompt" in chain.data:
+            data["system_prompt"] = chain.data["system_prompt"]
+    earlier = [
+        EarlierData(_without(before.data, *_OF_PROMPTS), last_step)
+        for (before, last_step), (after, _) in itertools.pairwise(trained)
+        if not _is_same(before.data, after.data)
+    ]
+    return replace(provenance, data=data, inner=dict(manifest.inner), earlier_data=earlier)
+
+
+def _is_same(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
+    return _without(first, *_INCIDENTAL) == _without(second, *_INCIDENTAL)
+
+
+def _without(table: Mapping[str, Any], *keys: str) -> dict[str, Any]:
+    return {key: value for key, value in table.items() if key not in keys}
