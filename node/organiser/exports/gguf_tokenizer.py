@@ -9,29 +9,55 @@ import json
 from pathlib import Path
 from typing import Any
 
+from atoll.node.data.tokens.templates import chat_prompt
 from atoll.node.data.tokens.tokenizer import PretrainedTokenizer
 from atoll.node.models.files import read_settings
+from atoll.protocol.base.errors import DataError
 
 from ..drafts.unused_settings import warn
-from .base_files import CONFIG, TOKENIZER_CONFIG, edit_templates, list_added_tokens, update_json, with_variable
+from .base_files import (
+    CONFIG,
+    TOKENIZER_CONFIG,
+    edit_templates,
+    list_added_tokens,
+    update_json,
+    with_variable,
+    write_json,
+)
 
 TOKENIZER_FILE = "tokenizer.json"
 SENTENCEPIECE_FILE = "tokenizer.model"
 _LLAMAS = ("llama", "mistral")
 """The values of ``model_type`` that the converter reads with any kind of tokenizer. Presets have the first."""
+_SPACE = "▁"
 _BYTES = frozenset(f"<0x{byte:02X}>" for byte in range(256))
 
 
-def complete_tokenizer(folder: Path) -> None:
-    """Add what llama.cpp needs to the tokenizer of the model in ``folder``. Texts keep their tokens in transformers."""
+def complete_tokenizer(folder: Path, *, has_new_template: bool) -> None:
+    """Add what llama.cpp needs to the tokenizer of the model in ``folder``. Texts keep their tokens in transformers.
+
+    Args:
+        folder: The export, with its configuration, its tokenizer and its chat template.
+        has_new_template: Whether the run has taught the model its chat template, so that no base has settled its use.
+    """
     config = read_settings(folder / CONFIG, CONFIG)
     tokenizer = PretrainedTokenizer(folder)
     if config.get("model_type") not in _LLAMAS or not tokenizer.backend.is_fast:
         return
-    _name_special_tokens(folder, tokenizer)
-    if (folder / SENTENCEPIECE_FILE).exists():
-        return
     loaded = json.loads(tokenizer.backend.backend_tokenizer.to_str())
+    _name_special_tokens(folder, tokenizer)
+    if loaded["model"].get("byte_fallback"):
+        _state_first_space(folder, tokenizer)
+    if has_new_template and (settings := _chat_settings(tokenizer, loaded)):
+        # The general class takes everything from the file, so these settings reach only llama.cpp.
+        _write(folder / TOKENIZER_FILE, loaded)
+        update_json(folder / TOKENIZER_CONFIG, tokenizer_class="PreTrainedTokenizerFast", **settings)
+    if not (folder / SENTENCEPIECE_FILE).exists():
+        _complete_vocabulary(folder, tokenizer, loaded, config["vocab_size"])
+
+
+def _complete_vocabulary(folder: Path, tokenizer: PretrainedTokenizer, loaded: dict[str, Any], rows: int) -> None:
+    """Put the vocabulary into a form that the converter reads. ``loaded`` is the tokenizer as transformers uses it."""
     model = loaded["model"]
     if model["type"] != "BPE":
         warn([f"llama.cpp and Ollama cannot run this export, because its tokenizer is of the kind {model['type']}"])
@@ -45,17 +71,47 @@ def complete_tokenizer(folder: Path) -> None:
     if model["vocab"].keys() >= {*_BYTES, unknown}:
         _write_sentencepiece(folder, tokenizer, loaded, unknown)
     else:
-        _name_spare_rows(path, range(tokenizer.size, config["vocab_size"]))
+        _name_spare_rows(path, range(tokenizer.size, rows))
 
 
 def _name_special_tokens(folder: Path, tokenizer: PretrainedTokenizer) -> None:
     """State BOS and EOS. For one that is missing, llama.cpp gives the template an ordinary token, such as a comma."""
     stated = read_settings(folder / TOKENIZER_CONFIG, TOKENIZER_CONFIG)
     variables = tokenizer.template_variables
-    missing = {name: variables[name] for name in ("bos_token", "eos_token") if name in variables and name not in stated}
-    update_json(folder / TOKENIZER_CONFIG, **missing)
+    missing = variables.keys() & {"bos_token", "eos_token", "unk_token"} - stated.keys()
+    write_json(folder / TOKENIZER_CONFIG, stated | {name: variables[name] for name in sorted(missing)})
     if "bos_token" not in variables:
         edit_templates(folder, tokenizer, lambda template: with_variable(template, "bos_token", ""))
+
+
+def _state_first_space(folder: Path, tokenizer: PretrainedTokenizer) -> None:
+    """Say whether a space precedes a text. The converter reads no value as true, and transformers' null as false."""
+    settings = read_settings(folder / TOKENIZER_CONFIG, TOKENIZER_CONFIG)
+    if not _adds_space(tokenizer):
+        settings["add_prefix_space"] = False
+    elif settings.get("add_prefix_space") is None:
+        settings.pop("add_prefix_space", None)
+    write_json(folder / TOKENIZER_CONFIG, settings)
+
+
+def _adds_space(tokenizer: PretrainedTokenizer, before: str = "") -> bool:
+    return any(piece.startswith(_SPACE) for piece in tokenizer.backend.tokenize(before + "a"))
+
+
+def _chat_settings(tokenizer: PretrainedTokenizer, loaded: dict[str, Any]) -> dict[str, bool]:
+    """Return the settings that keep llama.cpp from adding to a conversation what its training did not have."""
+    try:
+        prompt = chat_prompt(tokenizer, [{"role": "user", "content": "Ready?"}])
+    except DataError:
+        return {}
+    settings = {}
+    if prompt[: len(tokenizer.start)] != tokenizer.start:
+        settings["add_bos_token"] = False
+    # llama.cpp writes the space that precedes a text after each special token too.
+    has_first_space = loaded["model"].get("byte_fallback") and _adds_space(tokenizer)
+    if has_first_space and not _adds_space(tokenizer, tokenizer.spelling(tokenizer.end_of_text)):
+        settings["add_prefix_space"] = False
+    return settings
 
 
 def _write_sentencepiece(folder: Path, tokenizer: PretrainedTokenizer, loaded: dict[str, Any], unknown: str) -> None:
@@ -76,8 +132,7 @@ def _write_sentencepiece(folder: Path, tokenizer: PretrainedTokenizer, loaded: d
     proto.trainer_spec.unk_piece = unknown
     proto.normalizer_spec.name = "identity"
     proto.normalizer_spec.remove_extra_whitespaces = False
-    has_prefix = tokenizer.backend.tokenize("a")[0].startswith("▁")
-    proto.normalizer_spec.add_dummy_prefix = has_prefix
+    proto.normalizer_spec.add_dummy_prefix = _adds_space(tokenizer)
     kinds = ModelProto.SentencePiece
     for text in sorted(vocabulary, key=vocabulary.__getitem__):
         if text == unknown:
@@ -91,8 +146,6 @@ def _write_sentencepiece(folder: Path, tokenizer: PretrainedTokenizer, loaded: d
         proto.pieces.add(piece=text, score=-ranks.get(text, len(merges)), type=kind)
     (folder / SENTENCEPIECE_FILE).write_bytes(proto.SerializeToString())
     list_added_tokens(folder, tokenizer)
-    if not has_prefix:
-        update_json(folder / TOKENIZER_CONFIG, add_prefix_space=False)
 
 
 def _name_spare_rows(path: Path, rows: range) -> None:

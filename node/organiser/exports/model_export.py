@@ -211,7 +211,10 @@ def _write_settings(checkpoint: Checkpoint, temporary: Path, final: Path, is_ada
     _write_text_settings(checkpoint, tokenizer, folders)
     if not is_adapter:
         _write_for_converters(checkpoint, tokenizer, temporary)
-        complete_tokenizer(temporary)
+        is_new = isinstance(config, ModelConfig) or (isinstance(config, HFModelConfig) and bool(config.from_scratch))
+        has_examples = "packing" in checkpoint.provenance.data
+        has_new_template = checkpoint.data.chat_template is not None or (is_new and has_examples)
+        complete_tokenizer(temporary, has_new_template=has_new_template)
     if checkpoint.data.system_prompt:
         set_default_prompt(temporary, checkpoint.data.system_prompt)
     is_on_hub = isinstance(config, HFModelConfig) and config.revision is not None and not config.from_scratch

@@ -13,6 +13,7 @@ import transformers
 
 from atoll.node.commands.generate import _opening
 from atoll.node.data.loader import open_samples
+from atoll.node.data.tokens import plain_template
 from atoll.node.data.tokens.templates import chat_prompt
 from atoll.node.data.tokens.tokenizer import load_tokenizer
 from atoll.node.models.catalog import spec_of
@@ -50,12 +51,15 @@ FAMILIES = {
     "bytes": {},
     "bytes-padded": {"vocab": 320},
     "llama": {"tokenizer": write_llama_tokenizer},
+    "llama-without-bos": {"tokenizer": write_llama_tokenizer},
     "llama-padded": {"tokenizer": write_llama_tokenizer, "vocab": 384},
     "gpt2": {"tokenizer": "distilbert/distilgpt2"},
     "gpt2-padded": {"tokenizer": "distilbert/distilgpt2", "vocab": 50304},
     "smollm2": {"tokenizer": CHAT_MODEL},
     "smollm2-padded": {"tokenizer": CHAT_MODEL, "vocab": 49216},
 }
+TEMPLATES = {"smollm2": None, "llama-without-bos": "{{ eos_token }}" + OWN_MARKERS}
+"""The families with another template than the plain one. SmolLM2's own has a default system prompt."""
 
 
 def write_base(folder):
@@ -142,23 +146,37 @@ def test_the_tokens_the_answer_and_the_stop_are_those_of_transformers(kind, llam
             assert found["_debug_info"]["rendered_template"] == rendered(messages)
 
 
+def preset_of(family, folder):
+    table = dict(FAMILIES[family])
+    if callable(table.get("tokenizer")):
+        table["tokenizer"] = table["tokenizer"](folder / "tokenizer")
+    return preset(**table)
+
+
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_conversation_has_one_prompt_in_generate_transformers_and_llama_cpp(family, llama_cpp, tmp_path):
-    table, out = dict(FAMILIES[family]), tmp_path / "out"
-    if callable(table.get("tokenizer")):
-        table["tokenizer"] = table["tokenizer"](tmp_path / "tokenizer")
-    own_template = {"chat_template": None} if family == "smollm2" else {}  # It has a default of its own.
-    found = exported(preset(**table), out, **own_template)
+    out = tmp_path / "out"
+    found = exported(preset_of(family, tmp_path), out, chat_template=TEMPLATES.get(family, plain_template.TEXT))
     trained = load_tokenizer(spec_of(found.model).tokenizer_folder())
     tokenizer = transformers.AutoTokenizer.from_pretrained(out)
+    assert tokenizer.encode(TEXT) == trained.start + trained.encode(TEXT)
     question = {"role": "user", "content": QUESTION}
     with llama_cpp(out) as post:
-        for text in (TEXT, PUNCTUATED, tiny_models.sentences(20)):
-            assert post("/tokenize", content=text, add_special=True)["tokens"] == trained.start + trained.encode(text)
         for given in (None, "", "Be brief", PROMPT):
             messages = [question] if given is None else [system(given), question]
             ids = chat_prompt(trained, [*_opening(found, given), question], found.data)
             assert tokenizer.apply_chat_template(messages, add_generation_prompt=True)["input_ids"] == ids
             prompt = post("/apply-template", messages=messages)["prompt"]
             assert post("/tokenize", content=prompt, add_special=True)["tokens"] == ids
-            assert post("/v1/chat/completions", messages=messages, max_tokens=0)["usage"]["prompt_tokens"] == len(ids)
+            reply = post("/v1/chat/completions", messages=messages, max_tokens=1, grammar='root ::= "a"')
+            assert reply["usage"]["prompt_tokens"] == len(ids)
+
+
+@pytest.mark.parametrize("family", ["llama-padded", "gpt2-padded"])
+def test_a_text_has_the_tokens_of_its_training_in_llama_cpp(family, llama_cpp, tmp_path):
+    config = preset_of(family, tmp_path)
+    exported(config, tmp_path / "out", chat_template=None, system_prompt=None)
+    trained = load_tokenizer(spec_of(config).tokenizer_folder())
+    with llama_cpp(tmp_path / "out") as post:
+        for text in (TEXT, PUNCTUATED, tiny_models.sentences(20)):
+            assert post("/tokenize", content=text, add_special=True)["tokens"] == trained.start + trained.encode(text)
