@@ -74,6 +74,10 @@ async def from_both(run, wanted):
     local, remote = await read_wanted_now(run.folder, wanted), await download(run, work)
     assert local.params.tobytes() == remote.params.tobytes()
     assert (local.metadata, local.provenance.averaged) == (remote.metadata, remote.provenance.averaged)
+    assert (local.provenance.data, local.provenance.earlier_data) == (
+        remote.provenance.data,
+        remote.provenance.earlier_data,
+    )
     assert local.provenance.results == remote.provenance.results
     assert local.provenance.license == remote.provenance.license == StatedLicense("mit")
     return local
@@ -131,6 +135,34 @@ def test_any_archived_step_and_the_mean_are_exported_across_phases(run, monkeypa
         shutil.rmtree(run.folder / "store", ignore_errors=True)
         with pytest.raises(MissingStep, match="choose one of 0, "):
             await read_wanted_now(run.folder, Wanted(2))
+
+    run.play(main)
+
+
+def test_an_export_has_the_data_of_the_phases_up_to_its_own_step(run):
+    (run.folder / FILE).write_text('{"name": "mit"}')
+    text = run.manifest.data["path"]
+
+    async def described(outer_step=None):
+        found = (await from_both(run, Wanted(outer_step))).provenance
+        earlier = [(entry.data["path"], entry.last_step) for entry in found.earlier_data]
+        return earlier, found.data["path"]
+
+    async def main():
+        await run.train(2)
+        await serve_license(run.roles.gossip.transport, run.folder, bool)
+        await run.change("set", outer={"lr": 0.3})
+        await run.train(1)
+        change = (await run.change("set", data={"path": "chats"})).outer_step
+        await run.train(2)
+        await run.change("set", data={"path": "abandoned"})
+        await run.train(2)
+        await run.start_from("rewind", (await run.points(change + 1)).bases)
+        await run.train(2)
+        await run.change("stop")
+        await asyncio.sleep(30)
+        assert await described(change) == await described(1) == ([], text)
+        assert await described() == ([(text, change)], "chats")
 
     run.play(main)
 

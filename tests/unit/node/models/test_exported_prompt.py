@@ -57,6 +57,7 @@ def test_the_trained_prompt_replaces_the_default_of_the_base_and_that_of_an_earl
     assert "Say" not in (tmp_path / "adapter/chat_template.jinja").read_text()
 
 
+@pytest.mark.long
 def test_each_named_template_gets_the_prompt(tmp_path):
     source = tiny_models.write_tokenizer(tmp_path / "tokenizer")
     named = [{"name": name, "template": name + TURNS + ANSWER} for name in ("default", "tool_use")]
@@ -109,14 +110,15 @@ def test_what_transformers_derives_for_gpt2_is_stated(tmp_path):
     assert read(out / "tokenizer_config.json")["bos_token"] == "<|endoftext|>"
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     ("template", "settings"),
     [
         (None, {}),
-        (plain_template.TEXT, {"add_prefix_space": False}),
         (TURNS + ANSWER, {"add_prefix_space": False, "add_bos_token": False}),
+        (plain_template.TEXT, {"add_prefix_space": False}),
     ],
-    ids=["text", "with-bos", "without-bos"],
+    ids=["text", "without-bos", "with-bos"],
 )
 def test_a_tokenizer_of_llamas_kind_keeps_its_merges_its_spaces_and_its_bos(template, settings, tmp_path):
     from transformers.utils.sentencepiece_model_pb2_new import ModelProto

@@ -4,6 +4,7 @@ import json
 import shutil
 from dataclasses import asdict
 from pathlib import Path
+from unittest.mock import Mock, patch
 
 import pytest
 import yaml
@@ -13,13 +14,15 @@ from atoll.__main__ import run
 from atoll.monitoring.history import HISTORY_FILE, History
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
-from atoll.node.models.export import Provenance, save
+from atoll.node.models.export import EarlierData, Provenance, save
 from atoll.node.organiser.drafts.model_pins import pin_model
 from atoll.node.organiser.exports.licenses import Terms, own_terms, write_terms
 from atoll.node.organiser.exports.model_card import _commits, _contributors, _license_header
 from atoll.node.organiser.exports.model_export import export_model
 from atoll.node.organiser.exports.state_folders import known_results
 from atoll.node.runtime.contributors import audited
+from atoll.node.runtime.data_history import with_data_history
+from atoll.protocol.archive.restore_points import Segment
 from atoll.protocol.archive.stated_license import StatedLicense
 from atoll.protocol.audit.records import TrackRecord
 from atoll.protocol.base.errors import UsageError
@@ -39,6 +42,28 @@ TERMS = {
 def exported(config, folder, license=None, **provenance):
     export_model(checkpoint(config, spec_of(config).initial(), **provenance), folder, license=license)
     return ModelCard.load(folder / "README.md")
+
+
+@pytest.mark.slow
+def test_the_card_names_each_data_with_its_outer_steps_and_no_local_path(tmp_path):
+    earlier = [EarlierData({"source": "hub", "path": "hf://org/web"}, 1), EarlierData({"path": "/home/me/books"}, 2)]
+    card = exported(pinned(), tmp_path / "out", data={"source": "files", "path": "chats"}, earlier_data=earlier)
+    assert card.data.datasets == ["org/web"]
+    for step, origin in enumerate(("Hub data set `org/web`", "organiser's `books`", "organiser's `chats`"), 1):
+        assert f"### Outer step {step}\n\nThe model was trained on the {origin}." in card.text
+    assert "/home" not in (tmp_path / "out/atoll.json").read_text()
+
+
+def test_a_later_phase_can_withdraw_the_system_prompt_of_the_same_data():
+    data = {"source": "files", "path": "chats", "system_prompt": "Secret"}
+    base = Mock(head=Mock(outer_step=3))
+    chains = [
+        Segment(Mock(data=data, inner={}, start=Mock(head=Mock(outer_step=0))), base),
+        Segment(Mock(data=data | {"system_prompt": ""}, start=base), base),
+        Segment(Mock(data=data | {"path": "other", "system_prompt": "Other"}, start=base), None),
+    ]
+    with patch("atoll.node.runtime.data_history.segments", return_value=chains):
+        assert with_data_history(Provenance(), Mock(), 2).data == data | {"system_prompt": ""}
 
 
 def test_members_that_failed_audits_keep_only_their_checked_credit_until_they_are_pardoned():

@@ -94,6 +94,7 @@ def test_a_shared_system_prompt_reaches_the_export_and_the_chat(said, tmp_path, 
     path = save(tmp_path / "saved", checkpoint.params, checkpoint.metadata, provenance=checkpoint.provenance)
     assert said(f"generate {path} --chat -p tide").endswith("Watch the tide.")
     assert said(f"generate {path} --chat -p tide --system reef").endswith("reef")
+    assert said(f"generate {path} --chat -p tide --system=").endswith("tide")
 
     assert "system_prompt" not in revise(manifest, {"data.path": ["chats"]}).data
 

@@ -85,6 +85,7 @@ class Exports:
         monkeypatch.setattr(exporter, "LEAVING", 0.05)
         session.folder = session.phase = session.audits = None
         monkeypatch.setattr(exporter, "credits_at", lambda *_: Credits())
+        monkeypatch.setattr(exporter, "with_data_history", lambda provenance, *_: provenance)
         self.told = asyncio.Event()
         self.exporter = exporter.Exporter(cast(Any, session), Path("unused"))
 
