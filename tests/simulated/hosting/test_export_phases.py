@@ -155,14 +155,15 @@ def test_an_export_has_the_data_of_the_phases_up_to_its_own_step(run):
         await run.train(1)
         change = (await run.change("set", data={"path": "chats"})).outer_step
         await run.train(2)
-        await run.change("set", data={"path": "abandoned"})
+        await run.change("set", data={"path": "later"})
         await run.train(2)
         await run.start_from("rewind", (await run.points(change + 1)).bases)
         await run.train(2)
         await run.change("stop")
         await asyncio.sleep(30)
         assert await described(change) == await described(1) == ([], text)
-        assert await described() == ([(text, change)], "chats")
+        # The rewind has abandoned a step on the chats, and has kept the newest settings.
+        assert await described() == ([(text, change), ("chats", change + 1)], "later")
 
     run.play(main)
 
