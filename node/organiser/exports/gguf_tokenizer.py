@@ -41,8 +41,10 @@ def complete_tokenizer(folder: Path, *, has_new_template: bool) -> None:
         has_new_template: Whether the run has taught the model its chat template, so that no base has settled its use.
     """
     config = read_settings(folder / CONFIG, CONFIG)
+    if config.get("model_type") not in _LLAMAS:
+        return
     tokenizer = PretrainedTokenizer(folder)
-    if config.get("model_type") not in _LLAMAS or not tokenizer.backend.is_fast:
+    if not tokenizer.backend.is_fast:
         return
     loaded = json.loads(tokenizer.backend.backend_tokenizer.to_str())
     _name_special_tokens(folder, tokenizer)
@@ -53,7 +55,7 @@ def complete_tokenizer(folder: Path, *, has_new_template: bool) -> None:
         _write(folder / TOKENIZER_FILE, loaded)
         update_json(folder / TOKENIZER_CONFIG, tokenizer_class="PreTrainedTokenizerFast", **settings)
     if not (folder / SENTENCEPIECE_FILE).exists():
-        _complete_vocabulary(folder, tokenizer, loaded, config["vocab_size"])
+        _complete_vocabulary(folder, tokenizer, loaded, config.get("vocab_size", 0))
 
 
 def _complete_vocabulary(folder: Path, tokenizer: PretrainedTokenizer, loaded: dict[str, Any], rows: int) -> None:
@@ -100,6 +102,9 @@ def _adds_space(tokenizer: PretrainedTokenizer, before: str = "") -> bool:
 
 def _chat_settings(tokenizer: PretrainedTokenizer, loaded: dict[str, Any]) -> dict[str, bool]:
     """Return the settings that keep llama.cpp from adding to a conversation what its training did not have."""
+    has_first_space = loaded["model"].get("byte_fallback") and _adds_space(tokenizer)
+    if not (tokenizer.start or has_first_space):
+        return {}
     try:
         prompt = chat_prompt(tokenizer, [{"role": "user", "content": "Ready?"}])
     except DataError:
@@ -108,7 +113,6 @@ def _chat_settings(tokenizer: PretrainedTokenizer, loaded: dict[str, Any]) -> di
     if prompt[: len(tokenizer.start)] != tokenizer.start:
         settings["add_bos_token"] = False
     # llama.cpp writes the space that precedes a text after each special token too.
-    has_first_space = loaded["model"].get("byte_fallback") and _adds_space(tokenizer)
     if has_first_space and not _adds_space(tokenizer, tokenizer.spelling(tokenizer.end_of_text)):
         settings["add_prefix_space"] = False
     return settings
