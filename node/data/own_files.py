@@ -15,13 +15,25 @@ from atoll.protocol.base.units import several
 from atoll.protocol.sync.file_list import OnProgress
 
 from .candidates import Candidate, Selection
-from .conversion.output import Unreadable
-from .conversion.store import CHAT_EXPORT, WORKBOOK, Kind, convert, kind_of, version_for
+from .conversion.output import SECOND, Unreadable
+from .conversion.store import (
+    CHAT_EXPORT,
+    MAIL,
+    MAILBOX,
+    PAGE,
+    WORKBOOK,
+    Kind,
+    convert,
+    has_newer_text,
+    kind_of,
+    version_for,
+)
 from .export_files import NOT_CONVERSATIONS, is_vendors_name, rest_as_released, rest_of_exports
 from .formats.columns import is_examples
 from .formats.documents import find_columns
 from .formats.streams import Source, stamp_of
 from .layout import MORE_SPLITS, words_of
+from .page_files import AS_SOURCE, files_of_pages, is_source
 from .secret_files import secret_within, why_secret
 from .unused_columns import reduce_sheet
 
@@ -43,9 +55,12 @@ def prepare_own_files(
     Raises:
         DataError: A file that the user has named cannot be converted.
     """
-    kinds = {file.name: kind for file in selection.files if not file.original and (kind := kind_of(_path(file)))}
+    version = version_for(config)
+    originals = [file for file in selection.files if not file.original and not is_source(file, config)]
+    kinds = {file.name: kind for file in originals if (kind := kind_of(_path(file), version))}
     exports = [file for file in selection.files if kinds.get(file.name) is CHAT_EXPORT]
     _skip_rest_of_exports(selection, exports, config, released_roots)
+    _skip_files_of_pages(selection, [file for file in selection.files if kinds.get(file.name) is PAGE])
     _convert_all(selection, kinds, config, on_progress)
     _skip_secrets(selection, config)
     if config.has_second_converters and config.source != "private":
@@ -53,6 +68,9 @@ def prepare_own_files(
     if exports:
         names = listing([file.name for file in exports])
         selection.warnings.append(f"the chats in {names} are personal, and {_exposure(config)}")
+    mail = [name for name, kind in kinds.items() if kind in (MAIL, MAILBOX) and name not in selection.skipped]
+    if mail:
+        selection.warnings.append(f"the mail in {listing(mail)} keeps names and signatures, and {_exposure(config)}")
 
 
 def warn_of_secrets_within(selection: Selection, config: DataConfig) -> None:
@@ -120,6 +138,16 @@ def _skip_rest_of_exports(
         )
 
 
+def _skip_files_of_pages(selection: Selection, pages: Sequence[Candidate]) -> None:
+    names = files_of_pages(selection.files, pages)
+    selection.skip(lambda file: "belongs to a web page" if file.name in names else None)
+    if names:
+        selection.warnings.append(
+            f"web pages give only their visible text, without {several(len(names), 'file')} of their styles, scripts "
+            f"and pictures, such as {printable(min(names))}; {AS_SOURCE}"
+        )
+
+
 def _skip_secrets(selection: Selection, config: DataConfig) -> None:
     reasons = {file.name: why for file in selection.files if (why := why_secret(file.name, _path(file), file.original))}
     secrets = [file for file in selection.files if file.name in reasons]
@@ -145,6 +173,7 @@ def _convert_all(selection: Selection, kinds: dict[str, Kind], config: DataConfi
     done = 0
     files = []
     refusals = []
+    outdated = []
     losses = []
     for file in selection.files:
         if file.name not in kinds:
@@ -161,6 +190,8 @@ def _convert_all(selection: Selection, kinds: dict[str, Kind], config: DataConfi
             refusals.append(f"{file.name} ({error})")
             continue
         losses += [f"{file.name}: {loss}" for loss in conversion.losses]
+        if version_for(config) == SECOND and has_newer_text(_path(file), kinds[file.name], SECOND):
+            outdated.append(file.name)
         del selection.found[file.name]
         parts = _plain_forms(file, kinds[file.name], conversion.parts)
         for part in parts:
@@ -174,6 +205,11 @@ def _convert_all(selection: Selection, kinds: dict[str, Kind], config: DataConfi
         selection.warnings.append(f"cannot convert {several(len(refusals), 'file')}: {listing(refusals)}")
     if losses:
         selection.warnings.append(listing(losses))
+    if outdated:
+        selection.warnings.append(
+            f"the run reads {listing(outdated)} as atoll 0.9.0 did, which loses the rows or empty cells of tables and "
+            "the words in ChatGPT's links; a new run with data.converters = 3 (protocol 11) keeps them"
+        )
 
 
 def _plain_forms(file: Candidate, kind: Kind, parts: dict[str, Path]) -> list[Candidate]:
