@@ -142,10 +142,10 @@ def _branch(nodes: Mapping[Any, Row], leaf: Any, parent_key: str) -> list[Row]:
 
 def _chatgpt_turns(row: Row, version: int) -> Iterator[_Turn]:
     if version > SECOND:
-        return map(_chatgpt_turn, _continued(_chatgpt_messages(row)))
+        return map(_chatgpt_turn, _continued(_chatgpt_messages(row, version)))
     return (
         _Turn(message.role, _CITATION.sub("", _ENTITY.sub(r"\1", message.text)), message.has_file)
-        for message in _chatgpt_messages(row)
+        for message in _chatgpt_messages(row, version)
     )
 
 
@@ -173,13 +173,15 @@ def _continued(messages: Iterator[_Message]) -> Iterator[_Message]:
         yield last
 
 
-def _chatgpt_messages(row: Row) -> Iterator[_Message]:
+def _chatgpt_messages(row: Row, version: int) -> Iterator[_Message]:
     """Yield the visible messages of the current branch."""
     nodes = row["mapping"]
     leaf = row.get("current_node")
     if leaf not in nodes:
         times = {key: (node.get("message") or {}).get("create_time") or 0 for key, node in nodes.items()}
-        leaf = max(reversed(times), key=times.__getitem__, default=None)
+        parents = {node.get("parent") for node in nodes.values()} if version > SECOND else set()
+        ends = [key for key in reversed(times) if key not in parents]
+        leaf = max(ends, key=times.__getitem__, default=None)
     for node in _branch(nodes, leaf, "parent"):
         message = node.get("message")
         if not message or message["author"]["role"] not in ("user", "assistant"):

@@ -120,6 +120,10 @@ def test_a_stopped_answer_of_claude_is_not_trained(read):
     assert read(row, SECOND) == (["Ahoy"], [])
 
 
+def test_a_conversation_without_a_current_node_is_whole_in_any_order_of_keys(read):
+    assert read({"mapping": dict(reversed(chat(answer("Here."))["mapping"].items()))}) == (["Here."], [])
+
+
 def test_a_run_of_0_9_0_keeps_its_text(read):
     row = chat(answer(BOOK), question("Write"), answer(DRAFT, "interrupted"))
     assert read(row, SECOND) == (["Book at before noon.", "Write", DRAFT], [])
