@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from .equations import from_mathml
 from .notation import LOWERED, RAISED, UNKNOWN, Span, at_level, counted_in_font, unknown_signs, written
 from .office_xml import Element
 from .output import Unreadable, check_size
-from .page_styles import PageStyles, Style, is_hidden
+from .page_styles import PageStyles, Style, is_hidden, sheets_of
 from .word_lists import list_number
 
 MAX_DEPTH = 300
@@ -76,12 +76,14 @@ class PageReader:
     """Reads the pages of one file, and counts what is lost.
 
     Args:
-        sheets: The style sheets that the file holds outside its pages.
+        sheets: The style sheets that the file holds outside its pages, by their addresses.
         is_quote: Tells the elements that repeat an earlier mail. Each becomes the line ``>``.
     """
 
-    def __init__(self, sheets: Iterable[str] = (), is_quote: Callable[[Element], bool] = lambda element: False) -> None:
-        self._sheets = list(sheets)
+    def __init__(
+        self, sheets: Mapping[str, str] | None = None, is_quote: Callable[[Element], bool] = lambda element: False
+    ) -> None:
+        self._sheets = sheets or {}
         self._is_quote = is_quote
         self._styles = PageStyles()
         self._counts: Counter[str] = Counter()
@@ -89,11 +91,10 @@ class PageReader:
         self._numbers: dict[Element, int] = {}
         """The number of the next item in each list."""
 
-    def read(self, html: str) -> str:
-        """Return the text of a page. Raises :class:`Unreadable`."""
+    def read(self, html: str, location: str = "") -> str:
+        """Return the text of the page with this address. Raises :class:`Unreadable`."""
         root = _parse_page(html)
-        own_sheets = [sheet.text or "" for sheet in root.iter("style") if sheet.get("media") != "print"]
-        self._styles = PageStyles([*self._sheets, *own_sheets])
+        self._styles = PageStyles(sheets_of(root, location, self._sheets))
         self._contents = _contents(root)
         self._numbers = {}
         lines = (line.strip(" ").removesuffix(_BREAK) for line in self._inside(root, {}, 0).split("\n") if line.strip())

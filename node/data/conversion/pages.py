@@ -6,8 +6,9 @@ import email
 import posixpath
 import re
 import zipfile
+from email.message import Message
 from pathlib import Path
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 from ..formats.streams import HEAD
 from .charsets import decoded, stated_in_page
@@ -25,24 +26,32 @@ def convert_page(path: Path, version: int = VERSION) -> Output:
     """Return the text of an HTML or MHTML file. Raises :class:`Unreadable`."""
     content = read_whole(path)
     if path.suffix.lower() in (".mht", ".mhtml") or _MIME_HEADER.match(content[:4096]):
-        html, sheets = _unpacked(content)
+        html, location, sheets = _unpacked(content)
     else:
-        html, sheets = decoded(content, stated_in_page(content)), []
+        html, location, sheets = decoded(content, stated_in_page(content)), "", {}
     reader = PageReader(sheets)
-    text = reader.read(_with_end_tags(html) if path.suffix.lower() == ".xhtml" else html)
+    text = reader.read(_with_end_tags(html) if path.suffix.lower() == ".xhtml" else html, location)
     return text_output(text, reader.losses(), _NO_TEXT)
 
 
-def _unpacked(content: bytes) -> tuple[str, list[str]]:
-    """Return the page in an MHTML file and its style sheets. Further pages are frames, such as advertisements."""
+def _unpacked(content: bytes) -> tuple[str, str, dict[str, str]]:
+    """Return the page in an MHTML file, its address and the style sheets. Further pages are frames."""
     # Chrome writes a title of several lines into the headers as it is, which would end them early.
     start = re.search(rb"(?im)^content-type: *multipart/", content[:HEAD])
     parts = list(email.message_from_bytes(content[start.start() if start else 0 :]).walk())
     pages = [part for part in parts if part.get_content_type() in ("text/html", "application/xhtml+xml")]
     if not pages:
         raise Unreadable("it holds no web page; save it again")
-    sheets = [part.get_payload(decode=True) for part in parts if part.get_content_type() == "text/css"]
-    return text_of_part(pages[0]), [sheet.decode(errors="replace") for sheet in sheets if isinstance(sheet, bytes)]
+    sheets = {}
+    for part in parts:
+        if part.get_content_type() == "text/css" and isinstance(sheet := part.get_payload(decode=True), bytes):
+            sheets[unquote(_address_of(part))] = sheet.decode("utf-8-sig", "replace")
+    return text_of_part(pages[0]), _address_of(pages[0]), sheets
+
+
+def _address_of(part: Message) -> str:
+    identifier = str(part.get("Content-ID", "")).strip("<> ")
+    return "".join(str(part.get("Content-Location", f"cid:{identifier}")).split())
 
 
 def _with_end_tags(xhtml: str) -> str:
@@ -66,10 +75,11 @@ def convert_book(path: Path, version: int = VERSION) -> Output:
         if _encrypted(archive).intersection(chapters):
             raise Unreadable("it is encrypted (DRM); use a copy without that protection")
         check_size(sum(archive.getinfo(name).file_size for name in chapters + sheets))
-        reader = PageReader(archive.read(name).decode(errors="replace") for name in sheets)
+        reader = PageReader({f"/{name}": archive.read(name).decode("utf-8-sig", "replace") for name in sheets})
         texts = []
-        for content in map(archive.read, chapters):
-            texts.append(reader.read(_with_end_tags(decoded(content, stated_in_page(content)))))
+        for name in chapters:
+            content = archive.read(name)
+            texts.append(reader.read(_with_end_tags(decoded(content, stated_in_page(content))), quote(f"/{name}")))
     return text_output("\n\n".join(filter(None, texts)), reader.losses())
 
 
