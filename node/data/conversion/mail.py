@@ -21,8 +21,10 @@ from .page_text import PageReader
 
 ADDRESS = "[address]"
 _ADDRESS = re.compile(r"(?:mailto:)?(?<![\w.+%=-])[\w.+%=-]{1,128}+@[\w-]{1,63}+(?:\.[\w-]{1,63})*\.[^\W\d_]{2,}")
-_SEPARATOR = re.compile(rb"From \S.{0,200}\d\d:\d\d")
+_SEPARATOR = re.compile(rb"From .{0,200}(?:\d\d:\d\d[^,]{0,20} \d{4}\b|\b[A-Z][a-z]{2}, .{0,20}\d{4} \d\d:\d\d)")
 """The line before each message of a mailbox. Not every program escapes the other lines that begin with "From"."""
+_HEADERS = re.compile(rb"(?m)^(?:[A-Za-z][\w-]{0,60}+:.*+\n(?:[ \t].*+\n)*+)++")
+_UUENCODED = re.compile(r"(?m)^begin [0-7]{3,4} .++\n(?:[ -`]*+\n)*+end$")
 _MAX_NESTING = 30
 _MAX_SUBJECT = 2000
 _QUOTE_CLASSES = {"yahoo_quoted", "protonmail_quote"}
@@ -35,10 +37,14 @@ _HISTORY = re.compile(
     r"-{2,20} ?(?:original|forwarded|ursprüngliche|weitergeleitete|message (?:d'origine|transféré)|mensaje "
     r"(?:original|reenviado)|messaggio (?:originale|inoltrato)|oorspronkelijk|mensagem original)[^\n]{0,80}--"
     r"|begin forwarded message:"
-    r"|(?:--- )?on (?=[^\n]{0,100}\d)(?:[^\n]{0,200}+\n)?[^\n]{0,200}\bwrote: *+$(?!\s*>)"
+    r"|(?:(?:--- )?on (?=[^\n]{0,100}\d(?:\d{3}|[:/]\d))|(?:am|le|el|il|op|em) (?=[^\n]{0,100}\d:\d\d))"
+    r"(?:[^\n]{0,200}+\n(?!(?:on|am|le|el|il|op|em) ))?[^\n]{0,200}"
+    r"\b(?:wrote|a écrit|escribió|escreveu|ha scritto|(?:schrieb|schreef) [^\n]{0,150}) ?: *+$(?!\s*>)"
+    r"|(?:date:[^\n]*+\n)?subject:[^\n]*+\n(?:(?:date|to|cc):[^\n]*+\n){0,3}from:"
+    r"|from:[^\n]*+\n(?:(?!subject:)(?:to:|cc:|date:|[^\n@]*+@)[^\n]*+\n){3,30}+subject:"
     r"|\*?(?:from|von|de|da|van|från|fra|od|от|发件人|差出人) ?[:：][^\n]*\n(?:[^\n]*\n){0,2}?[ \t]*"
     r"\*?(?:sent|gesendet|envoyé|enviad[oa](?: el| em)?|inviato|verzonden|skickat|sendt|wysłano|отправлено|发送时间"
-    r"|送信日時|subject|betreff|objet|asunto|date(?= ?:(?:[^\n]*\n){1,4}?[ \t]*\*?(?:subject|objet))) ?[:：]"
+    r"|送信日時|subject|betreff|objet|asunto|date(?= ?:(?:[^\n]*\n){1,4}?[ \t]*\*?(?:subject|objet) ?:)) ?[:：]"
     r")"
 )
 """Where an earlier mail begins that is not marked line by line."""
@@ -57,9 +63,14 @@ def convert_mailbox(path: Path, version: int = VERSION) -> Output:
     rows = []
     size = 0
     faults = []
+    joined = []
     for number, content in enumerate(_messages(path), 1):
         try:
             message = _parsed(content)
+            start = _start_of_another(content, message)
+            if start is not None:
+                joined.append(number)
+                message = _parsed(content[:start])
             is_discarded = {"Spam", "Trash"} & {*str(message.get("X-Gmail-Labels", "")).split(",")}
             text = "" if is_discarded else _text_of(message, lost)
         except Unreadable as error:
@@ -74,6 +85,11 @@ def convert_mailbox(path: Path, version: int = VERSION) -> Output:
     losses = _losses(lost)
     if faults:
         losses.append(f"left out {several(len(faults), 'message')} that cannot be read, such as {faults[0]}")
+    if joined:
+        losses.append(
+            f"left out further mail within {several(len(joined), 'message')}, such as number {joined[0]}; unless it "
+            'was forwarded, the "From " line before it is damaged, so export the mailbox again'
+        )
     if not rows:
         raise Unreadable("; ".join(["it has no message with text", *losses]))
     return Output({"": rows}, losses)
@@ -104,6 +120,21 @@ def _messages(path: Path) -> Iterator[bytes]:
             message.clear()
     if message.strip():
         yield bytes(message)
+
+
+def _start_of_another(content: bytes, message: Message) -> int | None:
+    """Return where the headers of another mail follow a message. Those of an attached mail do not count."""
+    if message.get_content_maintype() == "message":
+        return None
+    boundary = (message.get_boundary() or "").encode(errors="replace")
+    end = content.find(b"\n--" + boundary + b"--" if boundary else b"\n\n")
+    for block in _HEADERS.finditer(content, end) if end >= 0 else ():
+        names = set(re.findall(rb"(?m)^[\w-]+", block[0].lower()))
+        is_of_a_program = bool(names & {b"message-id", b"received", b"mime-version", b"content-type"})
+        if b"from" in names and is_of_a_program:
+            before = content[: block.start()].removesuffix(b"\n")
+            return before.rfind(b"\n") + 1  # The line before them is what remains of the separator.
+    return None
 
 
 def _parsed(content: bytes) -> Message:
@@ -155,6 +186,8 @@ def _body(part: Message, lost: Counter[str], depth: int) -> str:
     text = text_of_part(part).replace("\r\n", "\n").replace("\r", "\n")
     if kind == "text/html":
         return PageReader(is_quote=_is_quote).read(text)
+    text, attached = _UUENCODED.subn("", text)
+    lost["attachment"] += attached
     if str(part.get_param("format")).lower() == "flowed":
         return _unwrapped(text, "" if str(part.get_param("delsp")).lower() == "yes" else " ")
     return text
@@ -193,7 +226,8 @@ def _without_history(text: str) -> str:
     was_quoted = False
     for line in lines:
         is_comparison = not was_quoted and re.match(r">=? ?[-$€£]?\d", line) and not _is_introduction(kept)
-        is_quoted = line.startswith(">") and not is_comparison
+        is_indented = line.lstrip().startswith(">") and (was_quoted or _is_introduction(kept))
+        is_quoted = (line.startswith(">") or is_indented) and not is_comparison
         if is_quoted and not was_quoted and _is_introduction(kept):
             _drop_introduction(kept)
         if not is_quoted and (line.strip() or (kept and kept[-1])):
@@ -210,7 +244,8 @@ def _is_introduction(lines: list[str]) -> bool:
 def _drop_introduction(lines: list[str]) -> None:
     if not lines[-1]:
         lines.pop()
-    last = lines.pop()
     opening = re.compile(r"(On|Am|Le|El|Il|Op|Em) .*\d")
-    if lines and not opening.match(last) and opening.match(lines[-1]):  # It was wrapped.
-        lines.pop()
+    has_own_address_line = len(lines) > 1 and lines[-2].startswith("<")
+    wrapped = lines[-3:] if has_own_address_line else lines[-2:]
+    count = next((count for count, line in enumerate(reversed(wrapped), 1) if opening.match(line)), 1)
+    del lines[-count:]

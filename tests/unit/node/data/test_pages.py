@@ -42,6 +42,16 @@ def converted(tmp_path):
         ("<style>.x{display:none}</style>a<p class=x>b</p><p hidden>c</p><i style='display: none'>d</i>", "a"),
         ("<style>@media print{.x{display:none}}</style><p class=x>a", "a"),
         ("<style>.x{display:none}.open .x{display:block}</style><div class=open><p class=x>a", "a"),
+        ("<style>.x{display:none}.open .x{display:block}</style>a<div><p class=x>b", "a"),
+        ("<style>#t>p{display:none}</style><div id=t><p>b</p><div><p>a", "a"),
+        ("<style>[class*=tab]{display:none}.on{display:block}</style><p class='tab1 on'>a<p class=tab2>b", "a"),
+        ("<style>div .x{display:block}.x{display:none!important}</style>a<div><p class=x>b", "a"),
+        ("<style>@media screen and (min-width:40em){.x{display:none}}</style>a<p class=x>b", "a"),
+        ("<style>.x{display:none}@media (max-width:600px){.x{display:block}}</style>a<p class=x>b", "a"),
+        ("<style>p{display:none}p:first-child{display:block}</style><p>a", "a"),
+        ("<style>i:not(.w, .x, .y){display:none}</style><p class=x>a", "a"),
+        ("<style>p .n{vertical-align:super}</style><p>10<span class=n>6</span>", "10⁶"),
+        ("<style>pre code{white-space:inherit}</style><pre><code>a\n  b</code></pre>", "a\n  b"),
         ("<style>.app{display:none}</style><div class=app><h1>a</h1></div>", "a"),
         ("<div style='display:flex'><span>12</span><span>34</span></div>", "12 34"),
         ("<nav>a</nav><ul class=menu><li><a href=/>Home</a></ul><p>b</p><footer>c</footer>", "b"),
@@ -80,8 +90,13 @@ def test_a_confluence_page_loses_its_frame(converted):
 
 def test_an_mhtml_file_gives_its_first_page_with_its_styles(converted):
     message = EmailMessage()
-    message.set_content("<p>Fähre 10<i class=up>6</i>", subtype="html", charset="cp1252", cte="quoted-printable")
-    message.add_related(".up { vertical-align: super }", subtype="css")
+    links = "<link rel=stylesheet href=cid:screen><link rel=stylesheet href=cid:paper media=print>"
+    page = f"{links}<p class=x>Fähre 10<i class=up>6</i>"
+    message.set_content(page, subtype="html", charset="cp1252", cte="quoted-printable")
+    message.add_related('@import url("cid:up");', subtype="css", cid="<screen>")
+    message.add_related(".up { vertical-align: super }", subtype="css", cid="<up>")
+    message.add_related(".x { display: none }", subtype="css", cid="<paper>")
+    message.add_related(".x { display: none }", subtype="css", cid="<frame>")
     message.add_related("<p>Buy now", subtype="html")
     assert converted("a.mhtml", b"Subject: Two\nlines\n" + bytes(message))[0] == "Fähre 10⁶"
 
@@ -98,6 +113,15 @@ def test_a_book_gives_its_chapters_in_reading_order(converted):
     assert converted("a.epub", book("<head><title/></head><p>Two</p>", "<p>One</p>"))[0] == "One\n\nTwo"
 
 
+def test_a_chapter_has_only_the_styles_that_it_links(converted):
+    package = (
+        '<package><item id="s" href="s.css" media-type="text/css"/><item id="0" href="c%200" media-type="text/html"/>'
+        '<item id="1" href="c%201" media-type="text/html"/><itemref idref="0"/><itemref idref="1"/></package>'
+    )
+    chapters = ['<link rel="stylesheet" href="../b/s.css"/><p class="x">Cover</p>', '<p class="x">One</p>']
+    assert converted("a.epub", book(*chapters, **{"b/p.opf": package, "b/s.css": ".x{display:none}"}))[0] == "One"
+
+
 def mail(body, subtype="plain", **headers):
     message = EmailMessage()
     for name, value in ({"From": "Ann <ann@example.org>", "Subject": "Fähre"} | headers).items():
@@ -111,6 +135,13 @@ def mail(body, subtype="plain", **headers):
     [
         ("At six.\n\nOn 3 May 2024, Bob <bob@example.org>\nwrote:\n\n> When?\n>> Ever?\n", "plain"),
         ("Am 03.05.2024 schrieb Bob:\n> When?\n\nAt six.", "plain"),
+        ("At six.\n\nOn 3 May 2024, Bob\n<bob@example.org>\nwrote:\n\n> When?", "plain"),
+        ("On 3 May 2024, Bob wrote:\n > When?\n > Ever?\nAt six.", "plain"),
+        ("At six.\n\nAm 03.05.2024 um 10:00 schrieb Bob <bob@example.org>:\n\nWhen?", "plain"),
+        ("At six.\n\nLe 3 mai 2024 à 10:00, Bob a écrit :\n\nWhen?", "plain"),
+        ("At six.<hr>Subject: Ferry<br>From: Bob<br>To: Ann<br><br>When?", "html"),
+        ("At six.\nFrom: Bob\nTo: a@example.org,\n b@example.org\nCc: Eve\nDate: 3 May\nSubject: a\n\nWhen?", "plain"),
+        ("At six.\nbegin 644 a.txt\n%5VAE;C\\`\n`\nend\n", "plain"),
         ("At six.\n\n-----Original Message-----\nWhen?", "plain"),
         ("At six.\n\n--- On Wed, 4/4/12, Bob wrote:\nWhen?", "plain"),
         ("At six.\n________\nVon: Bob\nGesendet: Freitag\n\nWhen?", "plain"),
@@ -123,8 +154,16 @@ def test_a_mail_loses_its_quoted_history(converted, body, subtype):
     assert converted("a.eml", bytes(mail(body, subtype)))[0] == "Fähre\n\nAt six."
 
 
-def test_a_mail_keeps_what_only_resembles_a_quote(converted):
-    body = "From: Dover\nDate: 3 May\nPrice:\n>5 kg cost more"
+@pytest.mark.parametrize(
+    "body",
+    [
+        "From: Dover\nDate: 3 May\nPrice:\n>5 kg cost more",
+        "From: Dover\nDate: 3 May\nSubject to change, it costs 45.",
+        "Am 3. Mai 2024 schrieb mir das Amt:\nEs kostet 45.",
+        "On page 3 the auditor wrote:\nCosts rose by 12 %.",
+    ],
+)
+def test_a_mail_keeps_what_only_resembles_a_quote(converted, body):
     assert converted("a.eml", bytes(mail(body)))[0] == f"Fähre\n\n{body}"
 
 
@@ -147,6 +186,28 @@ def test_a_mailbox_gives_a_row_for_each_message(converted, end):
     assert rows == ["Fähre\n\nOne\nFrom here\nFrom there\n[secret]", "Fähre\n\nTwo"]
     assert "1 message in spam" in losses[0]
     assert "number 4 (it states no encoding" in losses[-1]
+
+
+SEPARATOR = b"From a@b Fri May  3 10:00:00 2024\n"
+
+
+@pytest.mark.parametrize("has_attachment", [False, True])
+@pytest.mark.parametrize("damaged", [b"", b"From \n", SEPARATOR[1:], b">" + SEPARATOR])
+def test_a_message_without_its_separator_is_reported(converted, damaged, has_attachment):
+    first = mail("One")
+    if has_attachment:
+        first.add_attachment(mail("Forwarded"))
+    text, losses = converted("a.mbox", SEPARATOR + bytes(first) + b"\n" + damaged + bytes(mail("Two")))
+    assert json.loads(text)["text"] == "Fähre\n\nOne"
+    assert "further mail within 1 message, such as number 1" in losses[-1]
+
+
+def test_only_a_separator_divides_a_mailbox(converted):
+    message = mail("From 9:00 to 17:00 we sail.\nIt costs 45.")
+    message.add_attachment(mail("Forwarded"))
+    text, losses = converted("a.mbox", SEPARATOR + bytes(message))
+    assert json.loads(text)["text"].endswith("we sail.\nIt costs 45.")
+    assert losses == ["left out 1 attachment"]
 
 
 @pytest.mark.parametrize(
