@@ -279,7 +279,8 @@ def _is_menu(element: Element, content: _Content) -> bool:
         return element.find("div/h2[@id='attachments']") is not None
     if element.tag not in ("div", "ul", "ol", "header", "aside", "table", "td"):
         return False
-    if not _MENU_NAME.search(f"{element.tag} {classes} {element.get('id', '')}"):
+    names = re.sub(r"\bjs-\S*", "", classes)  # These name what a script does, such as moving through rows by keys.
+    if not _MENU_NAME.search(f"{element.tag} {names} {element.get('id', '')}"):
         return False
     # The name alone proves nothing: a restaurant has a menu too, and a page may be wrapped in "has-sidebar".
     return not content.has_title and content.linked > 0.7 * content.length

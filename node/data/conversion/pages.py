@@ -25,7 +25,8 @@ _MIME_HEADER = re.compile(rb"(?:[\w-]+:.*\n(?:[ \t].*\n)*){0,20}?(?i:content-typ
 def convert_page(path: Path, version: int = VERSION) -> Output:
     """Return the text of an HTML or MHTML file. Raises :class:`Unreadable`."""
     content = read_whole(path)
-    if path.suffix.lower() in (".mht", ".mhtml") or _MIME_HEADER.match(content[:4096]):
+    is_named_mhtml = path.suffix.lower() in (".mht", ".mhtml") and not content[:HEAD].lstrip().startswith(b"<")
+    if is_named_mhtml or _MIME_HEADER.match(content[:4096]):
         html, location, sheets = _unpacked(content)
     else:
         html, location, sheets = decoded(content, stated_in_page(content)), "", {}

@@ -55,6 +55,7 @@ def converted(tmp_path):
         ("<style>.app{display:none}</style><div class=app><h1>a</h1></div>", "a"),
         ("<div style='display:flex'><span>12</span><span>34</span></div>", "12 34"),
         ("<nav>a</nav><ul class=menu><li><a href=/>Home</a></ul><p>b</p><footer>c</footer>", "b"),
+        ("<div class=js-navigation-item><a href=/>Timetable of May</a> 6:00</div>", "Timetable of May 6:00"),
         ("<ul class=menu><li>Soup 4.50</ul>", "- Soup 4.50"),
         ("<ol start=3><li><p>a<li value=7>b<li>c</ol><ol type=i><li>d</ol>", "3. a\n7. b\n8. c\ni. d"),
         ("<pre>if a:\n    b  = 1\n</pre>c", "if a:\n    b  = 1\nc"),
@@ -99,6 +100,10 @@ def test_an_mhtml_file_gives_its_first_page_with_its_styles(converted):
     message.add_related(".x { display: none }", subtype="css", cid="<frame>")
     message.add_related("<p>Buy now", subtype="html")
     assert converted("a.mhtml", b"Subject: Two\nlines\n" + bytes(message))[0] == "Fähre 10⁶"
+
+
+def test_a_plain_page_may_have_the_suffix_of_mhtml(converted):
+    assert converted("a.mhtml", "<!DOCTYPE html><p>At six.")[0] == "At six."
 
 
 def book(*chapters, **further):
