@@ -71,8 +71,7 @@ def convert_mailbox(path: Path, version: int = VERSION) -> Output:
             if start is not None:
                 joined.append(number)
                 message = _parsed(content[:start])
-            is_discarded = {"Spam", "Trash"} & {*str(message.get("X-Gmail-Labels", "")).split(",")}
-            text = "" if is_discarded else _text_of(message, lost)
+            text = "" if _is_discarded(message) else _text_of(message, lost)
         except Unreadable as error:
             faults.append(f"number {number} ({error})")
             continue
@@ -93,6 +92,13 @@ def convert_mailbox(path: Path, version: int = VERSION) -> Output:
     if not rows:
         raise Unreadable("; ".join(["it has no message with text", *losses]))
     return Output({"": rows}, losses)
+
+
+def _is_discarded(message: Message) -> bool:
+    """Return whether a message is spam or deleted. Thunderbird and mutt keep deleted ones in the file for a while."""
+    labels = {label.strip() for label in str(message.get("X-Gmail-Labels", "")).split(",")}
+    is_expunged = re.fullmatch(r"(?i)[0-9a-f]{3}[89a-f]", str(message.get("X-Mozilla-Status", "")).strip()) is not None
+    return bool(labels & {"Spam", "Trash"}) or is_expunged or "D" in str(message.get("X-Status", ""))
 
 
 def _losses(lost: Counter[str]) -> list[str]:

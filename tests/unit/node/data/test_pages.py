@@ -207,6 +207,14 @@ def test_a_message_without_its_separator_is_reported(converted, damaged, has_att
     assert "further mail within 1 message, such as number 1" in losses[-1]
 
 
+@pytest.mark.parametrize("deleted", [{"X-Mozilla-Status": "0009"}, {"X-Status": "AD"}])
+def test_a_deleted_message_that_is_still_in_the_file_is_left_out(converted, deleted):
+    messages = [mail("One", **{"X-Mozilla-Status": "0011", "X-Status": "A"}), mail("Two", **deleted)]
+    text, losses = converted("a.mbox", b"".join(SEPARATOR + bytes(message) for message in messages))
+    assert json.loads(text)["text"] == "Fähre\n\nOne"
+    assert "1 message in spam or trash" in losses[0]
+
+
 def test_only_a_separator_divides_a_mailbox(converted):
     message = mail("From 9:00 to 17:00 we sail.\nIt costs 45.")
     message.add_attachment(mail("Forwarded"))
