@@ -1,4 +1,4 @@
-"""Warns of files that are trained as they are, although most of them is markup or encoded bytes."""
+"""Warns of files that are trained as they are, although they are raw mail or mostly markup or encoded bytes."""
 
 from __future__ import annotations
 
@@ -31,9 +31,41 @@ _MARKUP = re.compile(
     re.S,
 )
 _DIGIT = re.compile("[0-9]")
+_MAIL_HEADERS = re.compile(rb"(?:From .*+\n|\d++ *+\n)?((?:[\w-]++:.*+\n(?:[ \t].*+\n)*+)++)")
+"""Before them, a mailbox has its separator, and a message of Apple Mail has its length."""
 
 
 def markup_warnings(files: Sequence[Source], config: DataConfig) -> list[str]:
+    """Return the warnings on local files that are trained with their markup or their mail headers."""
+    return _raw_mail_warnings(files, config) + _tag_warnings(files, config)
+
+
+def _raw_mail_warnings(files: Sequence[Source], config: DataConfig) -> list[str]:
+    texts = [file for file in files if format_of(file.name) == "text"]
+    found = []
+    for name, path, *_ in heapq.nlargest(_MAX_FILES, texts, key=lambda file: file.size or 0):
+        with contextlib.suppress(DataError, OSError):  # Reading the file reports the fault.
+            if _is_raw_mail(name, path, stamp_of(path)):
+                found.append(name)
+    if not found:
+        return []
+    fix = "unpack it if it is compressed, and name a message NAME.eml and a mailbox NAME.mbox"
+    if not config.has_third_converters:
+        fix += ", in a new run with protocol 11"
+    return [
+        f"the mail in {listing(found)} is trained as it is, with its addresses, attachments and quoted history; "
+        f"to leave those out, {fix}"
+    ]
+
+
+@functools.lru_cache(maxsize=1 << 14)
+def _is_raw_mail(name: str, path: Path, stamp: Hashable) -> bool:
+    headers = _MAIL_HEADERS.match(head_of(Source(name, path)))
+    names = set(re.findall(rb"(?m)^[\w-]+", headers[1].lower())) if headers else set()
+    return b"from" in names and bool(names & {b"message-id", b"received", b"mime-version"})
+
+
+def _tag_warnings(files: Sequence[Source], config: DataConfig) -> list[str]:
     """Return a warning if more than half of a local file is tags, RTF or bytes in base64 or hexadecimal."""
     kinds = ("json", "csv") if config.scripts else ("text", "json", "csv")
     readable = [file for file in files if format_of(file.name) in kinds]

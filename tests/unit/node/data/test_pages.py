@@ -1,6 +1,7 @@
 """Web pages, mail, RTF, OpenDocument, slides and EPUB go in as their visible text."""
 
 import base64
+import gzip
 import json
 import random
 import zipfile
@@ -392,6 +393,14 @@ def test_mail_is_called_personal_and_a_list_of_passwords_is_left_out(tmp_path):
     found = survey(tmp_path / "in", converters=3)
     assert names(found) == {"Inbox.mbox/mbox.jsonl"}
     assert any("keeps names and signatures" in warning for warning in found.warnings)
+
+
+@pytest.mark.parametrize("name", ["Inbox", "old.mbox.gz", "Inbox.mbox"])
+def test_mail_that_is_not_converted_causes_a_warning(tmp_path, name):
+    content = SEPARATOR + bytes(mail("At six."))
+    (tmp_path / name).write_bytes(gzip.compress(content) if name.endswith(".gz") else content)
+    warnings = survey(tmp_path / name, converters=3).warnings
+    assert any("with its addresses" in warning for warning in warnings) == (name != "Inbox.mbox")
 
 
 TEXTS = {
