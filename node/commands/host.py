@@ -115,7 +115,7 @@ def host(
 
       atoll host --expected-hours sat,sun --skip-check
 
-      atoll host --volunteer-traffic 300GB --server-traffic 2TB --relay-rate 50Mbit
+      atoll host --volunteer-traffic 300GB --server-traffic 2TB --relay-rate 50Mbit --trusted-proxies 2
 
       atoll host --description Sailing --contact me@example.org --prompts prompts.jsonl --install URL
 

@@ -31,7 +31,7 @@ from atoll.protocol.base.errors import (
 from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.base.failed_imports import explain_failed_import
 from atoll.protocol.base.filesystem import set_aside
-from atoll.protocol.base.rates import UNCAPPED, Caps
+from atoll.protocol.base.rates import Caps
 from atoll.protocol.base.shutdown import ending
 from atoll.protocol.base.state_folder import StateFolder
 from atoll.protocol.membership.admission import Role
@@ -178,23 +178,6 @@ class Session:
     def event(self, event: str, /, **fields: Any) -> None:
         """Log an event. A field named ``peer`` refers to another peer, and is stored as ``from``."""
         self.log.write(event, **self.manifest.event_fields | fields)
-
-
-def open_session(
-    *, address: str, state: Path | None, prefix: str, listen: tuple[str, ...], announce: tuple[str, ...],
-    client_mode: bool, seed: int | None, timeout: float, data: Paths | None,
-    echo: Callable[[dict[str, Any]], None] | None, needs_data: bool = True, val_data: Paths | None = None,
-    check: HostCheck | None = None, role: Role = "member", caps: Caps = UNCAPPED, **more: Any,
-) -> contextlib.AbstractAsyncContextManager[Session]:  # fmt: skip
-    """The released form of :func:`.session_start.start_session`, which takes its options as keywords."""
-    from .session_start import SessionOptions, start_session
-
-    options = SessionOptions(
-        address=address, state=state, prefix=prefix, listen=listen, announce=announce, client_mode=client_mode,
-        seed=seed, timeout=timeout, data=data, echo=echo, needs_data=needs_data, val_data=val_data, check=check,
-        role=role, caps=caps, **more,
-    )  # fmt: skip
-    return start_session(options)
 
 
 def check_helping(manifest: Manifest, caps: Caps, free: float = math.inf) -> None:

@@ -514,6 +514,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "PROGRESS_EVERY": "bootstrap.duties.progress:PROGRESS_EVERY",
         "Run": "bootstrap.options:Run",
     },
+    "node.runtime.session": {"open_session": "_old_attributes:open_session"},
     "node.islands.trainer.supervisor": {"IN_VAIN": "SKIPS_BEFORE_WARNING"},
     "node.islands.trainer.watchdog": {
         "LOOK": "CHECK_INTERVAL",

@@ -1,7 +1,7 @@
 """The attributes that classes had in 0.1.0 and 0.2.0, and where their values are now.
 
-:mod:`._moved` copies the members of each class here to the real class of the same name. atoll itself uses none of
-them, and type checkers do not see them.
+:mod:`._moved` copies the members of each class here to the real class of the same name, and gives each function to
+its old module. atoll itself uses none of them, and type checkers do not see them.
 """
 
 from __future__ import annotations
@@ -254,3 +254,21 @@ class Watch:
             transport, signer, manifest, folder, current, feed=feed, is_data_shared=is_data_shared, **given
         )
         return self.watching(sources, log)
+
+
+def open_session(
+    *, address: str, state: Any, prefix: str, listen: Any, announce: Any, client_mode: bool, seed: Any, timeout: float,
+    data: Any, echo: Any, needs_data: bool = True, val_data: Any = None, check: Any = None, role: Any = "member",
+    caps: Any = None, **more: Any,
+) -> Any:  # fmt: skip
+    """The released form of ``start_session``, which takes its options as keywords."""
+    from .node.runtime.session_start import SessionOptions, start_session
+
+    if caps is not None:
+        more["caps"] = caps
+    options = SessionOptions(
+        address=address, state=state, prefix=prefix, listen=listen, announce=announce, client_mode=client_mode,
+        seed=seed, timeout=timeout, data=data, echo=echo, needs_data=needs_data, val_data=val_data, check=check,
+        role=role, **more,
+    )  # fmt: skip
+    return start_session(options)

@@ -5,6 +5,7 @@ Both become values by key before anything is derived from them, so a setting has
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 from collections.abc import Iterable, Mapping
@@ -15,7 +16,7 @@ from typing import Any
 from atoll.node.data.pinning import absolute, as_list, data_table, has_revised_files
 from atoll.node.data.sources import split_weights
 from atoll.node.models.data_config import NEWEST_CONVERTERS, NEWEST_READER
-from atoll.protocol.base.errors import UsageError
+from atoll.protocol.base.errors import DataError, UsageError
 from atoll.protocol.base.toml_writer import toml_value
 from atoll.protocol.codecs import has_density
 from atoll.protocol.codecs.sparse import NEW_DENSITY
@@ -299,7 +300,10 @@ class RunSettings:
     def _has_revised_files(self) -> bool:
         """Return whether the newest converters matter to this data. Any other run stays open to older nodes."""
         paths = [path for path in self.data if path not in NAMED_DATA]
-        return has_revised_files(paths + absolute(self.values.get("data.val_path")))
+        paths += absolute(self.values.get("data.val_path"))
+        with contextlib.suppress(DataError):  # Reading the data reports that, after any mistake in the settings.
+            return has_revised_files(paths)
+        return False
 
     def data_fields(self) -> dict[str, Any]:
         """Return the fields of ``[data]`` that do not depend on the files. Examples are whole unless ruled out.

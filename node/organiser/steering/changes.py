@@ -367,7 +367,7 @@ def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any], changed: set[
         fields = {"data.examples": False, "data.reader": "data.weights" in values} | fields
     if table["source"] != "stdlib":  # Data that stays must keep its order and its validation set.
         fields.setdefault("data.sampling", 1)
-    if table["source"] not in ("stdlib", "private") and paths != ["private"]:
+    if table["source"] not in ("stdlib", "private") and list(values.get("data.path", ())) != ["private"]:
         fields.setdefault("data.converters", 2)
     if is_replaced and raw["protocol"] >= SPARING_PROTOCOL and not _keeps_some_data(table, values):
         fields = {key: value for key, value in fields.items() if key not in READING_KEYS}  # As in a new run.

@@ -34,6 +34,7 @@ ROOMY = ArchiveOptions(10**9, 5.0)
 class ServedRun(SteeredRun):
     """A steered run whose host ``archive`` is a real bootstrap peer, with a state folder on disk."""
 
+    roles = None
     keeps_credits = False
     """Counting them takes threads, which a test must replace."""
 
@@ -80,7 +81,13 @@ class ServedRun(SteeredRun):
         goal = max(self.outer_step(), self.log.newest.outer_step) + steps
         assert await self.until(lambda: self.outer_step() >= goal, 2000)
 
+    def restart(self, name):
+        if name == "archive":
+            self.roles = None
+        super().restart(name)
+
     async def points(self, outer_step=None):
+        await self.until(lambda: self.roles is not None, 20)  # A server that has restarted joins the run first.
         return await self.visit(lambda transport: ask_points(transport, self.peer, outer_step))
 
     async def start_from(self, kind, bases):

@@ -14,6 +14,7 @@ from atoll.node.runtime import session as sessions
 from atoll.node.runtime.obstacles import Obstacle
 from atoll.node.runtime.options import NodeOptions
 from atoll.node.runtime.session import MANIFEST_FILE, Session, Steering, open_store
+from atoll.node.runtime.session_start import _kept_manifest
 from atoll.node.runtime.training_node import TrainingNode
 from atoll.protocol.base.errors import (
     Banned,
@@ -263,4 +264,4 @@ def test_the_data_of_a_later_phase_is_pinned_and_never_read_from_a_path_that_it_
 def test_the_folder_of_another_steerable_run_is_refused_even_without_its_first_store(first, tmp_path):
     (tmp_path / MANIFEST_FILE).write_text(first.to_toml())
     with pytest.raises(StateError, match="belongs to another run"):
-        sessions._kept_manifest(tmp_path, bytes(32))
+        _kept_manifest(tmp_path, bytes(32))

@@ -123,7 +123,7 @@ def body_of(manifest, outer_step, tokens, late):
 )
 def test_every_twenty_rounds_the_member_that_helps_least_yields(outer_steps, fragments, late, expected):
     manifest = manifest_of(fragments)
-    rosters = PastRosters(SimpleNamespace(manifest=manifest, me="a", island=None, replica=None))
+    rosters = PastRosters(SimpleNamespace(manifest=manifest, me="a", island=None, replica=None, events=None))
     for outer_step in outer_steps:
         rosters.note_commit(body_of(manifest, outer_step, [400, 300, 100, 200], late))
     assert rosters.yielding == expected

@@ -98,6 +98,7 @@ def test_the_first_versions():
         Feature(8, "tuning", "until"),
         Feature(10, "data", "sampling", above=2),
         *(Feature(9, "data", key, is_any_value=True) for key in ("rehearsal", "fill", "hold_out")),
+        Feature(11, "data", "converters", is_any_value=True),
         Feature(7, "round", "reclaim"),
         Feature(10, "round", "strict"),
         *(Feature(10, "data", key, is_any_value=True) for key in ("system_prompt", "too_small")),
