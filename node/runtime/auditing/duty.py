@@ -39,8 +39,8 @@ from .replay_trainer import STALL, Device, open_replay_trainer
 ABSENT = "it follows no rounds, because it is "
 """The beginning of the obstacle of an auditor that runs no peer."""
 NEEDED = (
-    "the run needs this node for its quorum of {}, so no round could end during an audit; the organiser can name an "
-    "observer with `atoll run audit ADDRESS --auditor NAME`"
+    "the run needs this node for its quorum of {}, so it cannot audit until another node trains; the organiser can "
+    "name an observer with `atoll run audit ADDRESS --auditor NAME`"
 )
 IDLE_AUDITS = 5
 """A node warns after so many audits in a row between which no round has averaged any work of its own."""
