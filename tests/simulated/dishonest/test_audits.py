@@ -227,7 +227,8 @@ def test_audits_keep_to_their_share_and_leave_the_rounds_as_they_are():
     ],
 )
 def test_with_the_real_learner_only_the_cheat_is_named(eager, tmp_path, conduct):
-    swarm = swarm_of({"p0": conduct}, toy=Toy(tmp_path, nodes=4, rounds=40), steps={}, log=False)
+    rounds = 80 if conduct.startswith("lazy") else 40  # Partial work passes most audits of the first 25 rounds.
+    swarm = swarm_of({"p0": conduct}, toy=Toy(tmp_path, nodes=4, rounds=rounds), steps={}, log=False)
     play(swarm, swarm.until(swarm.failing, 6000))
     assert swarm.failing() == {"p0"}
     assert not any(audit["outcome"] == "failed" for audit in swarm.audits if audit["name"] != "p0")

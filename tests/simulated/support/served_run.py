@@ -54,6 +54,8 @@ class ServedRun(SteeredRun):
         disks.path = self.folder if self.keeps_credits else None
         log, book = EventLog(None, echo=self.logged.append), SimpleNamespace(note=dict)
         role = "bootstrap" if self.options is None else "archive"
+        if self.has_tickets:  # The tickets name another server, so this one needs a badge.
+            role = "member"
         async with self.join(name, transport, disks, role, log.write) as run:
             files = PhaseFiles(transport, FileServer(transport, bool), self.folder, None, None, print)
             self.keeper = run.audits
