@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, TypedDict
 
-from atoll.protocol.audit.records import TrackRecord
+from atoll.protocol.audit.records import ShortRecord, TrackRecord
 from atoll.protocol.base.units import several
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.offenders import Riding
@@ -15,6 +15,7 @@ from atoll.protocol.watch.lies import LieRow
 from .audits import Audits
 
 FAILED_AUDITS = "failed audits"
+PARTIAL_WORK = "partial work"
 NO_EVIDENCE = "no evidence"
 """The kind of a reducer that does not deliver to the auditor. It is no accusation, because a bad link does the same."""
 _IDLE = {"zero": "zeros", "average": "the previous average", "copy": "a copy of another member's contribution"}
@@ -77,7 +78,7 @@ def suspects(
 
     def row(peer: str, kind: str, finding: str, outer_step: int | None = None) -> Suspect:
         needs_removal = peer not in banned and peer not in removed and kind != NO_EVIDENCE
-        can_pardon = kind == FAILED_AUDITS and removal is not None
+        can_pardon = kind in (FAILED_AUDITS, PARTIAL_WORK) and removal is not None
         return {
             "peer": peer,
             "name": names.get(peer, ""),
@@ -97,6 +98,9 @@ def suspects(
     for peer, record in reversed(records.items()):  # The newest comes first.
         if record.is_named:
             found.append(row(peer, FAILED_AUDITS, describe_failures(record), record.checked_step))
+        elif isinstance(record, ShortRecord):
+            finding = f"has done about {record.share:.0%} of the work that it claims, and is credited with that share"
+            found.append(row(peer, PARTIAL_WORK, finding))
     for peer, one in sorted(riders.items()):
         finding = f"sent {_IDLE.get(one.kind, 'no work')} in {one.idle_rounds} of its last {one.rounds} rounds"
         found.append(row(peer, "free rider", finding))

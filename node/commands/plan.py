@@ -265,7 +265,7 @@ def plan(
         option(
             "--audit/--no-audit",
             "Let the server's observer check that the members of a new run train.",
-            default="if it can do three audits an hour",
+            default="if it has the memory",
         ),
     ] = None,
 ) -> int:

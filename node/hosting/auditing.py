@@ -6,7 +6,7 @@ import contextlib
 from dataclasses import dataclass, replace
 
 from atoll.node.islands.device_survey import may_have_gpu, survey_devices
-from atoll.node.planning.audits import NAME_A_NODE, Observer, cannot_be_audited, cpu_with
+from atoll.node.planning.audits import NAME_A_NODE, UNAUDITED_STRANGERS, Observer, cannot_be_audited, cpu_with
 from atoll.node.planning.machines import GPUS, Gpu, find_gpu
 from atoll.protocol.base.errors import ResourceError, UsageError
 from atoll.protocol.base.host_limits import available_memory, cores
@@ -82,8 +82,9 @@ class AuditStatus:
         """Return paragraphs for the terminal, each a sentence that commands may follow. ``key`` is quoted."""
         manifest = self.manifest
         blocks = [[f"Audits: {self.describe()}."]]
-        if manifest.access.admit == "earned" and not manifest.audit.auditor:
-            blocks.append(["Until the run has an auditor, strangers get only the seats that its quorum needs."])
+        is_unaudited = not manifest.audit.auditor or (self.is_named_here and self.no_observer)
+        if manifest.access.admit == "earned" and is_unaudited and UNAUDITED_STRANGERS not in self.describe():
+            blocks.append([f"{UNAUDITED_STRANGERS}."])
         if is_brief or not manifest.access.steerable:
             return blocks
         command = f"atoll run audit {address} --key {key}"

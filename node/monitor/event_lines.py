@@ -147,33 +147,37 @@ def _describe_place(event: dict[str, Any]) -> str:
     return f"waiting for a seat ({place}, {wait}): {event.get('reason')}. This node starts by itself when it gets one"
 
 
-def _describe_audit(event: dict[str, Any], of: Any) -> str:
+def _describe_audit(event: dict[str, Any], of: Any) -> str | None:
     """Describe an ``audit`` event for the auditor's own terminal, the only place that shows a single failure."""
     from atoll.protocol.audit.records import CAUSES
 
-    outcomes = {"passed": "has passed an audit", "failed": "has failed an audit"}
-    line = f"{outer_step(event, of)}: {short(event.get('from'))} "
-    line += outcomes.get(str(event.get("outcome")), "was audited without a clear result")
-    if event.get("test") == "replay":
-        line += f", with a score of {_number(event, 'score', '.2f')} against {_number(event, 'level', '.2f')}"
-    elif event.get("test") in CAUSES:
+    line = f"{outer_step(event, of)}: {short(event.get('from'))} has "
+    if event.get("outcome") == "passed":
+        return f"{line}passed an audit"
+    if event.get("outcome") != "failed":
+        return None
+    line += "failed an audit"
+    if event.get("test") in CAUSES:
         line += f": {CAUSES[event['test']]}"
-    if event.get("outcome") == "failed":
-        line += "; a node is named only if it fails twice"
-    return line
+    return f"{line}; a node is named only if it keeps failing"
 
 
 def _describe_audited(event: dict[str, Any]) -> str | None:
     failures = event.get("failures") or []
     if event.get("removed"):
         return None  # The node ends with an error that says it all.
-    if not failures:
-        return "this node has passed an audit: the run's auditor has repeated one of its rounds, and the results agree"
-    return (
-        f"the run's auditor has named this node, because its work has failed {len(failures)} audits: "
-        f"{'; '.join(map(str, failures))}. It trains on, but is credited only up to its last passed audit. Test a GPU "
-        "with `atoll doctor`, and then ask the organiser to pardon this node"
-    )
+    advice = "Test a GPU with `atoll doctor`, and then ask the organiser to pardon this node"
+    if failures:
+        return (
+            f"the run's auditor has named this node, because its work has failed {len(failures)} audits: "
+            f"{'; '.join(map(str, failures))}. It trains on, but earns no further credit. {advice}"
+        )
+    if "share" in event:
+        return (
+            f"the run's auditor finds only {_number(event, 'share', '.0%')} of this node's work in its updates, and "
+            f"its credit is lowered to that share. {advice}"
+        )
+    return "this node has passed an audit: the run's auditor has found its samples in its updates"
 
 
 def _describe_rest(event: dict[str, Any]) -> str:

@@ -6,29 +6,32 @@ import math
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Literal
 
+from atoll.node.data.index import SHARD_BYTES
 from atoll.node.organiser.drafts.run_settings import RunSettings
-from atoll.node.sizing import host
-from atoll.protocol.audit.allowance import replays_per_round
-from atoll.protocol.audit.collection import FETCHED, MAX_CHUNKS, MIN_CHUNKS
-from atoll.protocol.audit.replay import CALIBRATION_LASTS
+from atoll.node.sizing.audit import CheckSize
+from atoll.node.sizing.device import RUNTIME
+from atoll.protocol.audit.allowance import Allowance
+from atoll.protocol.audit.spot_check import CONTROLS, MAX_MEMBERS, NEWCOMER_ROWS, PROBES, ROUTINE_ROWS
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.units import human_bytes
-from atoll.protocol.rules.tables.defaults import suggested_chunk
 
 from .job import MFU
-from .machines import GPUS, Gpu, Machine
-from .needs import Needs, needs_of
+from .machines import GPUS, Gpu
 from .network import bytes_per_parameter
 from .prediction import Prediction
 from .units import duration
 
-LONGEST_AUDIT = 1200.0
-"""The most seconds of an audit with which an observer audits by default. That allows three in an hour."""
 THREAD_TFLOPS = 0.1
-"""The peak speed of one CPU thread. With it, the planner is a little below the measured speed of SmolLM2-135M."""
-REPLAYS = 1 + 2 / CALIBRATION_LASTS
-"""The mean replays of an audit while all pass. A calibration takes two more."""
+"""The peak speed of one CPU thread."""
+REACHED_ON_CPU = 0.45
+"""The share of that which a spot check reaches, as measured by ``python -m bench.probes time``."""
+SECONDS_PER_PRODUCT = 2e-9
+"""The time for one value of one update in a probe. The host multiplies them, and its memory limits that."""
 NAME_A_NODE = "`atoll run audit` can name a node"
+UNAUDITED_STRANGERS = (
+    "Without an auditor, nobody checks the strangers, and only as many get in as the quorum needs. Host the run with "
+    "audits on a server that has the memory, name a node with `atoll run audit`, or use --admit ticket"
+)
 
 
 def cpu_with(threads: int) -> Gpu:
@@ -40,7 +43,7 @@ class Observer:
     """What the server's observer can give to audits. The default is what ``atoll plan`` assumes.
 
     Args:
-        device: Where it would train.
+        device: Where it would run the model.
         ram: The bytes that the server has to spare beside the observer.
         obstacle: Why it cannot audit any model, or an empty string.
     """
@@ -52,26 +55,29 @@ class Observer:
 
 @dataclass(frozen=True)
 class AuditCost:
-    """One audit of an average member, while all pass. Sizes are in bytes."""
+    """One spot check while all members pass. It covers up to twelve of them. Sizes are in bytes."""
 
     every: float
-    """The rounds from one audit to the next."""
+    """The rounds from one check to the next."""
     seconds: float
     device: str
     ram: int
-    """What the auditor's trainer needs."""
+    """What it adds to the auditor's RAM."""
     updates: int
     """The members' contributions that the auditor fetches."""
     data: int
     """The training data that it downloads."""
+    newcomer_seconds: float = 0.0
+    """The time from the start of a newcomer's training to its first pass."""
 
     def describe(self, *, is_brief: bool) -> str:
-        rounds = "round" if round(self.every) == 1 else f"{self.every:.0f} rounds"
+        wait = f"a newcomer is checked in {duration(max(self.newcomer_seconds, 1))}"
+        if is_brief:
+            return f"with {human_bytes(self.ram)} of RAM; {wait}"
+        rounds = "round" if round(self.every) <= 1 else f"{self.every:.0f} rounds"
         compute = f"{duration(max(self.seconds, 1))} {'CPU' if self.device == 'cpu' else 'GPU'}"
         downloads = f"{human_bytes(self.updates)} updates, {human_bytes(self.data)} data"
-        if is_brief:
-            downloads = f"{human_bytes(self.updates + self.data)} downloads"
-        return f"every {rounds}: {compute}, {human_bytes(self.ram)} RAM, {downloads}"
+        return f"every {rounds}: {compute}, {human_bytes(self.ram)} RAM, {downloads}; {wait}"
 
 
 @dataclass(frozen=True)
@@ -83,18 +89,22 @@ class AuditPlan:
         cost: What an audit takes, if somebody audits.
         reason: Why nobody does.
         is_possible: Whether the run can get an auditor later.
+        has_strangers: Whether seats are earned, which needs an auditor.
     """
 
     auditor: Literal["observer", "named"] | None = None
     cost: AuditCost | None = None
     reason: str = ""
     is_possible: bool = True
+    has_strangers: bool = False
 
     def describe(self, *, is_brief: bool = False) -> str:
         """Return the text that follows the word "audits"."""
         if self.cost is not None:
             auditor = "the server" if self.auditor == "observer" else "the named peer"
             return f"by {auditor} {self.cost.describe(is_brief=is_brief)}"
+        if self.has_strangers:
+            return f"none, because {self.reason}. {UNAUDITED_STRANGERS}"
         return f"none, because {self.reason}" + (f"; {NAME_A_NODE}" if self.is_possible else "")
 
     def to_json(self) -> dict[str, Any]:
@@ -128,21 +138,25 @@ def plan_audits(found: Prediction, given: RunSettings, observer: Observer, is_wa
     if obstacle:
         return AuditPlan(reason=cannot_be_audited(obstacle), is_possible=False)
     if is_named:
-        return AuditPlan("named", _cost(found, found.needs[0], found.job.machines[0].gpu))
+        return AuditPlan("named", _cost(found, cpu_with(1), is_on_server=False))
 
     if is_wanted and observer.obstacle:
         raise UsageError(f"--audit needs the server's observer, but {observer.obstacle}")
-    needs = _needs_of_observer(found, observer)
-    cost = _cost(found, needs, observer.device)
+    cost = _cost(found, observer.device, is_on_server=True)
     if is_wanted:
         return AuditPlan("observer", cost)
     is_steerable = given.values.get("access.steerable", True)
     if is_wanted is False or "audit.auditor" in given.values:
-        return AuditPlan(reason="you have turned them off", is_possible=is_steerable)
-    if not is_steerable:  # The owner could neither replace the auditor nor pardon anybody.
-        return AuditPlan(reason="the run cannot be steered", is_possible=False)
-    reason = observer.obstacle or _shortfall(cost, needs, observer)
-    return AuditPlan(reason=reason) if reason else AuditPlan("observer", cost)
+        reason = "you have turned them off"
+    elif not is_steerable:  # The owner could neither replace the auditor nor pardon anybody.
+        reason = "the run cannot be steered"
+    else:
+        reason = observer.obstacle or _shortfall(_size(found), cost, observer)
+    if not reason:
+        return AuditPlan("observer", cost)
+    return AuditPlan(
+        reason=reason, is_possible=is_steerable, has_strangers=given.values.get("access.admit") == "earned"
+    )
 
 
 def _obstacle(found: Prediction, given: RunSettings) -> str:
@@ -158,41 +172,41 @@ def _obstacle(found: Prediction, given: RunSettings) -> str:
     return "" if found.job.is_checked else "round.check = false"
 
 
-def _shortfall(cost: AuditCost, needs: Needs, observer: Observer) -> str:
-    """Return why an observer should not audit by default, or an empty string."""
-    if cost.seconds > LONGEST_AUDIT:
-        return f"one would take the server {duration(cost.seconds)}"
+def _shortfall(size: CheckSize, cost: AuditCost, observer: Observer) -> str:
+    """Return why an observer cannot audit, or an empty string."""
     if cost.ram > observer.ram:
         return f"the server lacks {human_bytes(cost.ram - observer.ram)} of RAM"
-    return "" if needs.device.fits else "the model does not fit the server's device"
+    on_device = size.model_bytes("bfloat16") + size.pass_bytes() + RUNTIME
+    if observer.device.name != "cpu" and on_device > observer.device.gigabytes * 2**30:
+        return "the model does not fit the server's device"
+    return ""
 
 
-def _needs_of_observer(found: Prediction, observer: Observer) -> Needs:
-    """Return the needs of a node on the observer's device. A given speed of the nodes does not apply to it."""
-    job = replace(found.job, step_time=None, mfu=MFU, is_mfu_fixed=False)
-    device = observer.device
-    if device.name == "cpu":  # A replay takes smaller passes if RAM is short.
-        for_tensors = max(observer.ram - host.FIXED - host.CPU_TRAINER - host.CPU_PRETRAINED, 0)
-        device = replace(device, gigabytes=min(device.gigabytes, host.HEADROOM * for_tensors / 2**30))
-    return needs_of(job, found.settings, Machine(1, device, 1, math.inf, math.inf))
+def _size(found: Prediction) -> CheckSize:
+    contribution, _ = bytes_per_parameter(found.settings.format, found.members)
+    return CheckSize(found.job.shape, found.members, found.settings.fragments, contribution)
 
 
-def _cost(found: Prediction, needs: Needs, device: Gpu) -> AuditCost:
+def _cost(found: Prediction, device: Gpu, *, is_on_server: bool) -> AuditCost:
     job = found.job
-    settings = found.settings
-    members = found.members
-    seconds = REPLAYS * found.stretch * settings.inner_steps * needs.step_seconds
-    every = max(REPLAYS / replays_per_round(found.replicas), seconds / found.cycle, 1.0)
+    size = _size(found)
+    fragments = found.settings.fragments
+    is_cpu = device.name == "cpu"
+    members = min(found.members, MAX_MEMBERS)
+    speed = 1e12 * device.tflops * (REACHED_ON_CPU if is_cpu else MFU)
+    probe_seconds = size.operations(job.fill * job.shape.context) / speed + SECONDS_PER_PRODUCT * members * size.values
 
-    parameters = job.shape.trained / settings.fragments
-    chunks = math.ceil(parameters / suggested_chunk(job.shape.trained, settings.fragments))
-    fetched = min(max(math.ceil(FETCHED * chunks), MIN_CHUNKS), MAX_CHUNKS, chunks)
-    contribution, _ = bytes_per_parameter(settings.format, members)
-    updates = members * contribution * parameters * fetched / chunks
+    budget = max(found.cycle / probe_seconds, PROBES[0])
+    probes = round(min(max(members * ROUTINE_ROWS, ROUTINE_ROWS + CONTROLS), budget))
+    remote = 1 - found.round.helped if is_on_server else 1.0
+    allowance = Allowance(probes * probe_seconds, probes, remote * size.values * fragments / job.shape.trained)
+    rows = job.tokens / job.shape.context / found.actual_rounds
+    every = 1 / fragments / allowance.chance(found.cycle / fragments, rows / fragments, is_urgent=False)
+    # Its first round has to end, and on average half of another check.
+    newcomer_seconds = found.cycle + (NEWCOMER_ROWS + CONTROLS) * probe_seconds + allowance.seconds / 2 / max(every, 1)
 
-    # Each audit begins at another place in the data, unless the cache comes to hold all of it.
-    tokens = REPLAYS * job.tokens / found.actual_rounds / found.replicas
-    data = min(tokens * job.data.bytes_per_token + job.data.window, job.data.size)
+    data = min(probes / ROUTINE_ROWS * max(job.data.file, SHARD_BYTES), job.data.size)
     if job.data.is_kept:
         data = min(data, job.data.size / max(found.actual_rounds / every, 1))
-    return AuditCost(every, seconds, device.name, needs.ram, round(updates), round(data))
+    ram = size.ram_on_cpu(has_model=is_on_server) if is_cpu else size.ram
+    return AuditCost(every, allowance.seconds, device.name, ram, size.evidence, round(data), newcomer_seconds)

@@ -27,7 +27,8 @@ from atoll.protocol.pipeline.whole import WholeModel
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.address import RunAddress
 
-from .auditing.duty import ObserverDuty
+from .auditing.duty import AuditDuty
+from .auditing.equipment import ObserverEquipment
 from .cadence import Cadence
 from .checks.preflight import prepare
 from .duties.divergence import divergence_detector
@@ -67,7 +68,7 @@ class _Observer:
         self._evaluated: object = None  # The [data] table that the evaluator scores on.
         self._is_first = True
         self._rest = Rest(session)
-        self._duty = ObserverDuty(session, options)
+        self._duty = AuditDuty(session, ObserverEquipment(session, options, lambda: self._evaluator))
         session.auditing = self._duty.attending
 
     def _waiting_for(self, fetching: Lack) -> AbstractContextManager[None]:

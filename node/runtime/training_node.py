@@ -28,7 +28,8 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.address import RunAddress
 
-from .auditing.duty import NodeDuty
+from .auditing.duty import AuditDuty
+from .auditing.equipment import NodeEquipment
 from .checks.preflight import has_to_compile, prepare
 from .checks.resources import Holdings, check_resources
 from .duties.stay_awake import staying_awake
@@ -85,7 +86,7 @@ class TrainingNode:
         self._trained_in: bytes | None = None
         """The id of the last phase in which a peer of this process ran."""
         self.rest = Rest(session)
-        self._duty = NodeDuty(session, self.rest, self._keeper, self._data)
+        self._duty = AuditDuty(session, NodeEquipment(session, self._data))
         session.auditing = self._duty.attending
         self._check_options()
 
@@ -306,9 +307,6 @@ class TrainingNode:
 
     def _coding(self, manifest: Manifest) -> tuple[Coding | None, str]:
         encode = self._options.encode if self._world is None else Encode.host
-        if self._duty.is_named:
-            # Each audit would take the encoder's state off the device, and lose its residual.
-            return None, "an auditor has to free its device" if encode == Encode.device else ""
         try:
             return coding_of(manifest, encode, self._options.device)
         except ConfigError as error:

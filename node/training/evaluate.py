@@ -47,10 +47,8 @@ class Evaluator:
         samples: Samples | None = None,
         max_tokens: int | None = None,
     ) -> None:
-        import torch
-
-        from .device import choose_device, precision
-        from .learner import within_memory
+        from .device import choose_device
+        from .held_model import HeldModel
 
         self._device = choose_device(device)
         self._config, self._data = model, data
@@ -58,10 +56,10 @@ class Evaluator:
         samples = samples or open_samples(data, spec)
         self._samples = samples
         sets = samples.validation_sets() if isinstance(samples, ShardSamples) else {"": samples.validation()}
-        with within_memory(self._device):
-            self._flat = torch.empty(spec.parameters, device=self._device)
-            self._model = spec.build(self._flat, precision(self._device))
-        self._model.eval()
+        self.held = HeldModel(spec, self._device)
+        """The network, which an auditor in the same process shares."""
+        self._flat = self.held.flat
+        self._model = self.held.network
         at_once = BATCH_TOKENS if model.tokenizer_hash is None else BATCH_TOKENS_WITH_TOKENIZER
         rows = max(at_once // model.context, 1)
         tokens_per_set = max(max_tokens // len(sets), 1) if max_tokens else max_tokens
@@ -108,13 +106,12 @@ class Evaluator:
 
         from atoll.node.models.loss import next_token_loss
 
-        from .learner import within_memory
         from .passes.trimming import trim, trimmed_lengths
 
         lengths = pass_lengths(self._config.context)
         totals = dict.fromkeys(self._sets, 0.0)
         counts = dict.fromkeys(self._sets, 0)
-        with within_memory(self._device), torch.inference_mode():
+        with self.held.using(), torch.inference_mode():
             self._flat.copy_(torch.from_numpy(params))
             for name, batches in self._sets.items():
                 for batch in batches[::every]:
@@ -137,9 +134,7 @@ class Evaluator:
         """
         import torch
 
-        from .learner import within_memory
-
-        with within_memory(self._device), torch.inference_mode():
+        with self.held.using(), torch.inference_mode():
             if self._base is None:
                 return None
             self._flat.copy_(torch.from_numpy(params))

@@ -1,9 +1,9 @@
-"""Audits: a machine that the owner trusts repeats members' rounds, to check that they have trained.
+"""Audits: a machine that the owner trusts looks for members' samples in their updates, to check that they have trained.
 
 Start at :class:`.auditor.Auditor`. It checks the stated samples (:mod:`.samples`), fetches a part of the signed
-contributions (:mod:`.collection`), trains on one member's samples and compares (:mod:`.replay`, :mod:`.scores`). Its
-results are signed :mod:`.records`, which every peer keeps in a :mod:`.book` and exchanges through a :mod:`.keeper`.
-None of this is consensus. docs/spec/audits.md is the specification.
+contributions (:mod:`.collection`), and has a :mod:`.prober` look for a few rows of each member (:mod:`.spot_check`).
+The :mod:`.judge` adds up the :mod:`.findings` and signs :mod:`.records`, which every peer keeps in a :mod:`.book` and
+exchanges through a :mod:`.keeper`. None of this is consensus. docs/spec/audits.md is the specification.
 
 This package may import every package of ``protocol`` before ``watch``, except ``libp2p`` and ``sim``.
 """

@@ -7,19 +7,18 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import msgspec
-from msgspec.structs import replace
 
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.anchor import Verifier
 from atoll.protocol.wire.messages import encode
 
-from .records import Activity, Signed, TrackRecord
+from .records import Activity, ShortRecord, Signed, TrackRecord, in_full
 
 FOLDER = "audits"
 FILE = "records"
 MAX_NAMED = 4096
-"""The most named peers that are remembered. One that is forgotten gains no more than a new identity would."""
+"""The most peers that are remembered as named or short. A forgotten one gains no more than a new identity would."""
 MAX_OTHERS = 10_000
 """The most further records. Of both kinds, those that were signed longest ago are dropped first."""
 
@@ -64,9 +63,11 @@ class AuditBook:
         """Return the highest serial of an auditor's records, or 0."""
         return max((signed.serial for signed in self._signed.values() if signed.auditor == auditor), default=0)
 
-    def after(self, auditor: str, serial: int) -> list[Signed]:
-        """Return an auditor's records with a higher serial, in their order."""
+    def after(self, auditor: str, serial: int, *, has_shares: bool = True) -> list[Signed]:
+        """Return an auditor's records with a higher serial, in their order. atoll 0.9.0 cannot read shares."""
         later = [signed for signed in self._signed.values() if signed.auditor == auditor and signed.serial > serial]
+        if not has_shares:
+            later = [signed for signed in later if not isinstance(signed.record, ShortRecord)]
         return sorted(later, key=lambda signed: signed.serial)
 
     def add(self, records: Iterable[Signed], phase: Phase, verifier: Verifier) -> bool:
@@ -95,15 +96,15 @@ class AuditBook:
 
     def _drop_oldest(self) -> None:
         members = [signed.record for signed in self._signed.values() if isinstance(signed.record, TrackRecord)]
-        named = [record for record in members if record.is_named]
-        others = [record for record in members if not record.is_named]
+        named = [record for record in members if record.is_named or isinstance(record, ShortRecord)]
+        others = [record for record in members if not (record.is_named or isinstance(record, ShortRecord))]
         for record in [*named[:-MAX_NAMED], *others[:-MAX_OTHERS]]:
             del self._signed[record.peer]
 
     # --- what follows from them
 
     def records(self, phase: Phase) -> dict[str, TrackRecord]:
-        """Return each peer's record, without the failures that do not count in this phase.
+        """Return each peer's record, without the failures and the share that do not count in this phase.
 
         Those are the pardoned ones, and those that are dated after the last phase in which their signer audits. A
         failure in phase 1,000,000 would otherwise outlast every pardon.
@@ -116,7 +117,8 @@ class AuditBook:
             if isinstance(record, TrackRecord):
                 counting = range(pardons.get(peer, 0), last_phases.get(signed.auditor, -1) + 1)
                 is_void = record.is_named and record.failed[-1].phase not in counting
-                records[peer] = replace(record, failed=()) if is_void else record
+                is_void |= isinstance(record, ShortRecord) and record.phase not in counting
+                records[peer] = in_full(record) if is_void else record
         return records
 
     def removed(self, phase: Phase) -> dict[str, TrackRecord]:

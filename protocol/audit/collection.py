@@ -1,4 +1,4 @@
-"""Collects what an audit compares: a secret part of the model before a commit, and the contributions to that part.
+"""Collects what an audit compares: the weights before a commit, and the contributions to some secretly drawn matrices.
 
 The contributions come from the reducers, who have attested their hashes in the committed averages. So they are exactly
 what was merged, and each is signed by its member together with its statement in the roster. All contributions to a
@@ -8,33 +8,31 @@ chunk are fetched, so no request shows whom the auditor has chosen.
 from __future__ import annotations
 
 import asyncio
-import math
 from collections import defaultdict
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
+from numpy.typing import NDArray
 
-from atoll.protocol.averaging.evidence import fetch
-from atoll.protocol.averaging.inspection.magnitudes import Gauge
+from atoll.protocol.averaging.evidence import fetch, max_requests
 from atoll.protocol.averaging.notary import Notary
 from atoll.protocol.averaging.proofs import attested_contributions, signed_limit
 from atoll.protocol.base.errors import Fault, PeerMisbehaved, TransportError, fault_of
-from atoll.protocol.base.vectors import Floats
+from atoll.protocol.base.vectors import Floats, pieces
+from atoll.protocol.codecs import Codec
+from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.radial import split
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.rules.attestation import detach
 from atoll.protocol.rules.commits import members_in
-from atoll.protocol.wire.messages import Body, Head, hash_of
+from atoll.protocol.wire.messages import Body, hash_of
 from atoll.protocol.wire.transport import PeerId
 
-from .scores import Window
-
-FETCHED = 1 / 8
-"""The share of a fragment's chunks that an audit fetches. That gives the same scores as all of them."""
-MIN_CHUNKS = 4
-MAX_CHUNKS = 16
-WINDOW = 1 << 14
-"""The most values of a chunk that are compared, which bounds the memory in a large round."""
+COMPARED = 1 << 25
+"""The most values that a check compares. A row's signal grows with them, and so do memory and traffic."""
+MAX_EVIDENCE = 1 << 29
+"""The most bytes of all members' contributions to those values."""
 SLOWEST_RATE = 1e4
 """The bytes per second at which a reducer must deliver, after :data:`PATIENCE`."""
 PATIENCE = 6
@@ -43,13 +41,30 @@ ATTEMPTS = 2
 
 
 @dataclass
-class Start:
-    """The state on which the next round builds."""
+class Contributions:
+    """What the members of one commit have sent for some ranges of the model."""
 
-    head: Head
-    weights: Floats
-    windows: dict[int, Window]
-    """The parts to compare, by the index of their chunk in the fragment. They have no contributions yet."""
+    weights: NDArray[np.float16]
+    """The global weights before the commit."""
+    places: list[slice]
+    chunks: list[tuple[slice, Codec, dict[int, bytes]]] = field(default_factory=list)
+    """The range of each fetched chunk, its codec, and its payloads by roster index."""
+
+    def values(self, member: int, place: slice) -> Floats:
+        """Decode a range of a member's contribution, with NaN where it is unknown. CPU-heavy."""
+        found = np.full(place.stop - place.start, np.nan, np.float32)
+        for span, codec, payloads in self.chunks:
+            if member in payloads and (common := _overlap(span, place)):
+                decoded = np.empty(span.stop - span.start, np.float32)
+                codec.decode(payloads[member], len(decoded), decoded)
+                part = decoded[common.start - span.start : common.stop - span.start]
+                found[common.start - place.start : common.stop - place.start] = part
+        return found
+
+    def known(self, member: int) -> int:
+        """Return how many of a member's values in the places are known."""
+        spans = [span for span, _, payloads in self.chunks if member in payloads]
+        return sum(len(_overlap(span, place)) for span in spans for place in self.places)
 
 
 @dataclass
@@ -60,72 +75,76 @@ class Delivery:
     withheld: set[str] = field(default_factory=set)
 
 
-def copy_start(peer: Peer, random: np.random.Generator) -> Start:
-    """Copy a peer's global weights, and choose the windows. This blocks, and a commit meanwhile spoils the result."""
-    head = peer.head
-    state = peer.replica.state
-    fragment = peer.layout.due(head.outer_step)
-    layout = peer.layout.fragment(fragment)
-    trained = [index for index in range(layout.count) if not layout.holds_buffers(index)]
-    count = min(max(math.ceil(FETCHED * len(trained)), MIN_CHUNKS), MAX_CHUNKS)
-    last_round = _last_round(peer, fragment)
-    windows = {}
-    for index in sorted(map(int, random.permutation(trained)[:count])):
-        size = min(layout.size(index), WINDOW)
-        offset = int(random.integers(layout.size(index) - size + 1))
-        first = layout.span(index).start + offset
-        place = slice(first, first + size)
-        # Anybody can send these without training. Weight decay moves every member along the weights.
-        public = [state.params[place].copy()]
-        if state.momentum is not None:
-            public.append(state.momentum[place].copy())
-        average = None if last_round is None else _average(peer, last_round, index)
-        if average is not None:
-            public.append(average[offset : offset + size].copy())
-        windows[index] = Window(place, public)
-    return Start(head, peer.store.vectors.copy(state.params), windows)
+def _overlap(first: slice, second: slice) -> range:
+    return range(max(first.start, second.start), min(first.stop, second.stop))
 
 
-def _last_round(peer: Peer, fragment: int) -> Body | None:
-    """Return the last logged commit that has averaged a fragment, if it is recent."""
-    head = peer.head
-    for entry in reversed(peer.store.chain(head.id, max(head.height - 4 * peer.layout.fragments, 1))):
-        commit = peer.store.commit(entry.id) if entry.hashes else None
-        if commit is not None and commit.body.fragment == fragment:
-            return commit.body
-    return None
+def halved(params: Floats) -> NDArray[np.float16]:
+    """Return a copy of weights in half of their memory, which changes a gradient very little. This blocks."""
+    copy = np.empty(len(params), np.float16)
+    start = 0
+    with np.errstate(over="ignore"):
+        for piece in pieces(params):
+            copy[start : start + len(piece)] = piece
+            start += len(piece)
+    return copy
 
 
-def _average(peer: Peer, body: Body, index: int) -> Floats | None:
-    data = peer.store.chunk(body.chunks[index].hash)
-    if data is None:
-        return None
-    gauge = Gauge(peer.manifest, body.seal)
-    averaged = gauge.unpack(index, data)
-    return gauge.decode_average(index, averaged.payload) if averaged.weight else None
+def compared_values(members: int, bytes_per_value: float) -> int:
+    """Return the most values that a check of so many members compares."""
+    return min(COMPARED, int(MAX_EVIDENCE / max(members * bytes_per_value, 1)))
+
+
+def draw_places(
+    matrices: Sequence[slice], layout: ChunkLayout, values: int, random: np.random.Generator
+) -> list[slice]:
+    """Return random matrices of a fragment with up to so many values in all. The last one may be cut short."""
+    stretches = layout.stretches()
+    inside = [matrix for matrix in matrices if any(_overlap(matrix, stretch) for stretch in stretches)]
+    places = []
+    for index in random.permutation(len(inside)):
+        matrix = inside[index]
+        size = min(matrix.stop - matrix.start, values)
+        if size:
+            places.append(slice(matrix.start, matrix.start + size))
+        values -= size
+    return places
 
 
 class Collector:
-    """Fetches the contributions to one commit that a peer has just applied, into the ``windows`` of its start."""
+    """Fetches contributions to one commit that a peer has just applied."""
 
-    def __init__(self, peer: Peer, body: Body, windows: dict[int, Window]) -> None:
+    def __init__(self, peer: Peer, body: Body, weights: NDArray[np.float16]) -> None:
         self._peer = peer
         self._body = body
-        self._windows = windows
         self._notary = Notary(peer.manifest, body.seal, peer.signer)
-        self._delivery = Delivery()
+        self.sent = Contributions(weights, [])
+        self.delivery = Delivery()
+        self.fetched = 0.0
+        """The share of the fragment for which other peers were asked."""
 
-    async def collect(self) -> Delivery:
-        """Ask all reducers at once, and each for one chunk at a time."""
+    async def collect(self, matrices: Sequence[slice], random: np.random.Generator) -> None:
+        """Draw the places. Then ask all reducers at once, and each for one chunk at a time."""
+        gauge = self._notary.gauge
+        layout = gauge.layout
+        values = compared_values(len(gauge.members), sum(layout.payload_sizes(gauge.codec)) / layout.parameters)
+        places = self.sent.places = draw_places(matrices, layout, values, random)
+        indices = [index for place in places for index in range(layout.count) if _overlap(layout.span(index), place)]
         averages: defaultdict[str, dict[int, bytes]] = defaultdict(dict)
-        for index in self._windows:
+        for index in dict.fromkeys(indices):
             entry = self._body.chunks[index]
             data = await self._peer.transport.offload(self._peer.store.chunk, entry.hash)
-            if data is not None and any(entry.contributors):
-                _, attestation = detach(data)
-                averages[self._body.seal.peers[attestation.reducer]][index] = data
+            if data is None or not any(entry.contributors):
+                continue
+            number = detach(data)[1].reducer
+            reducer = self._body.seal.peers[number]
+            reduced = sum(part.count for part in self._body.seal.parts if part.reducer == number)
+            if reducer == self._peer.transport.peer_id:
+                averages[reducer][index] = data
+            elif len(averages[reducer]) < max_requests(len(gauge.members), reduced) - ATTEMPTS:
+                averages[reducer][index] = data
+                self.fetched += layout.size(index) / layout.parameters
         await asyncio.gather(*(self._ask(PeerId(reducer), chunks) for reducer, chunks in averages.items()))
-        return self._delivery
 
     async def _ask(self, reducer: PeerId, averages: dict[int, bytes]) -> None:
         for index, data in averages.items():
@@ -137,9 +156,9 @@ class Collector:
             except (TransportError, TimeoutError) as error:
                 is_offline = isinstance(error, TransportError) and fault_of(error) is Fault.LOCAL
                 if is_in_time and not is_offline and reducer != self._peer.transport.peer_id:
-                    self._delivery.withheld.add(reducer)
+                    self.delivery.withheld.add(reducer)
                 return
-        self._delivery.delivered.add(reducer)
+        self.delivery.delivered.add(reducer)
 
     async def _fetch(self, reducer: PeerId, index: int) -> list[bytes]:
         """Return the frames of evidence for a chunk. Raises :class:`TransportError` or :class:`TimeoutError`."""
@@ -163,18 +182,14 @@ class Collector:
             return await fetch(self._peer.transport, reducer, request, count, limit, 2 * silence)
 
     def _take(self, index: int, data: bytes, frames: list[bytes]) -> None:
-        """Verify and decode a chunk's evidence. CPU-heavy. Raises :class:`PeerMisbehaved` if it is false."""
+        """Verify and keep a chunk's evidence. CPU-heavy. Raises :class:`PeerMisbehaved` if it is false."""
         gauge = self._notary.gauge
         inside = gauge.inside(gauge.unpack(index, data))
         attested = attested_contributions(self._notary, data, frames)
         if attested is None:
             raise PeerMisbehaved(f"a contribution to chunk {index} that its member did not sign")
-        window = self._windows[index]
-        offset = window.place.start - gauge.layout.span(index).start
-        values = np.empty(gauge.layout.size(index), np.float32)
-        sent = {}
-        for member, contribution in zip(inside, attested.contributions, strict=True):
-            _, payload = split(contribution, gauge.merging.pieces(index) or 0)
-            gauge.layout.codec_of(index, gauge.codec).decode(payload, len(values), values)
-            sent[member] = values[offset : offset + window.size].copy()
-        window.sent = sent
+        payloads = {
+            member: bytes(split(contribution, gauge.merging.pieces(index) or 0)[1])
+            for member, contribution in zip(inside, attested.contributions, strict=True)
+        }
+        self.sent.chunks.append((gauge.layout.span(index), gauge.layout.codec_of(index, gauge.codec), payloads))

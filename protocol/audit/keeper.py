@@ -1,4 +1,4 @@
-"""Keeps a peer's audit book up to date over ``audits/1``, and shuts out the members that were removed.
+"""Keeps a peer's audit book up to date over ``audits/2``, and shuts out the members that were removed.
 
 The auditor gives its records to the bootstrap peers, and everybody else asks those. Both use the same exchange.
 """
@@ -25,12 +25,14 @@ from atoll.protocol.wire.requests import anybody, ask, serve_requests
 from atoll.protocol.wire.transport import PeerId, Transport
 
 from .book import FILE, FOLDER, AuditBook, auditor_of
-from .records import Activity, Signed, TrackRecord, sign_record
+from .records import Activity, ShortRecord, Signed, TrackRecord, sign_record
 
 if TYPE_CHECKING:
     from atoll.protocol.engine.peer import Peer
 
-PROTOCOL = "audits/1"
+PROTOCOL = "audits/2"
+OLD_PROTOCOL = "audits/1"
+"""The same exchange without :class:`.records.ShortRecord`, for peers of atoll 0.9.0."""
 PAGE = 256
 """The most records in a message."""
 MAX_PAGES = 64
@@ -71,19 +73,21 @@ async def fetch_audits(
     async def exchange_in_time(server: PeerId) -> bool:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout):
-                return await exchange(server)
+                return await exchange(server, PROTOCOL) or await exchange(server, OLD_PROTOCOL)
         return False
 
-    async def exchange(server: PeerId) -> bool:
+    async def exchange(server: PeerId, protocol: str) -> bool:
         auditor = auditor_of(phase)
         lacking: list[Signed] = []
         with contextlib.suppress(TransportError):
             for _ in range(MAX_PAGES):
                 request = encode(Update(auditor, book.serial_of(auditor), lacking[:PAGE]))
-                reply = await ask(transport, server, PROTOCOL, request, Update, limit=LIMIT, timeout=PATIENCE)
+                reply = await ask(transport, server, protocol, request, Update, limit=LIMIT, timeout=PATIENCE)
                 on_waiting(reply.waiting)
                 has_news = book.add(reply.records, phase, verifier)
-                lacking = book.after(auditor, reply.serial) if reply.auditor == auditor else []
+                lacking = []
+                if reply.auditor == auditor:
+                    lacking = book.after(auditor, reply.serial, has_shares=protocol == PROTOCOL)
                 if not lacking and not (has_news and len(reply.records) == PAGE):
                     break
             return True
@@ -114,8 +118,8 @@ def removal_of(record: TrackRecord, phase: Phase) -> Removed:
 class AuditKeeper:
     """Keeps one peer's :class:`AuditBook`. Use it with ``async with``, inside the gossip of the phases.
 
-    It logs the event ``audited`` when this peer has passed an audit or is named, and on a bootstrap peer the event
-    ``named`` for each member that has kept failing.
+    It logs the event ``audited`` when this peer has passed an audit, is named or loses credit, and on a bootstrap
+    peer the event ``named`` for each member that has kept failing.
 
     Args:
         gossip: The run's open gossip, which also gives the transport, the bootstrap peers and the events.
@@ -149,14 +153,13 @@ class AuditKeeper:
         self._tasks = Tasks()
 
     async def __aenter__(self) -> Self:
-        if self._disks is not None and self._disks.has(FOLDER):
-            with contextlib.suppress(*REFUSED, OSError), contextlib.closing(self._disks.open(FOLDER)) as disk:
-                self.book.load(disk.read(FILE))
+        self.book.load(self.read(FILE))
         self._saved = self.book.all()
         self._known = self.book.records(self._log.newest)
-        if self._is_bootstrap:
+        for protocol in (PROTOCOL, OLD_PROTOCOL) if self._is_bootstrap else ():
+            reply = partial(self._reply, has_shares=protocol == PROTOCOL)
             await serve_requests(
-                self._transport, PROTOCOL, Update, self._reply, admits=anybody, limit=LIMIT, timeout=PATIENCE
+                self._transport, protocol, Update, reply, admits=anybody, limit=LIMIT, timeout=PATIENCE
             )
         await self.refresh(self._log.newest.manifest.round.silence)  # A run can go on without a server.
         if self._signer.peer_id in self._transport.admission.dismissed:
@@ -235,7 +238,7 @@ class AuditKeeper:
         await self._act()
         return has_answer
 
-    async def _reply(self, peer: PeerId, request: Update) -> bytes:
+    async def _reply(self, peer: PeerId, request: Update, *, has_shares: bool) -> bytes:
         phase = self._log.newest
         auditor = auditor_of(phase)
         serial = request.serial if request.auditor == auditor else 0
@@ -246,7 +249,7 @@ class AuditKeeper:
             held = self.book.serial_of(auditor)
             await self._act()
             self._news.set()
-        records = self.book.after(auditor, serial)[:PAGE]
+        records = self.book.after(auditor, serial, has_shares=has_shares)[:PAGE]
         admission = self._transport.admission
         is_admitted = self._log.admits(peer, self._transport.passes) or peer == phase.first.owner
         may_read = is_admitted and admission.allows(peer, "credits/1")
@@ -273,15 +276,28 @@ class AuditKeeper:
         failures = list(map(str, record.failed))
         if self._is_bootstrap and is_newly_named:
             self.gossip.events("named", peer=record.peer, failures=failures, removed=is_removed)
-        if record.peer == self._signer.peer_id and (is_newly_named or record.passed > before.passed):
-            self.gossip.events("audited", passed=record.passed, failures=failures, removed=is_removed)
+        is_newly_short = isinstance(record, ShortRecord) and not isinstance(before, ShortRecord)
+        if record.peer == self._signer.peer_id and (is_newly_named or is_newly_short or record.passed > before.passed):
+            share = {"share": record.share} if isinstance(record, ShortRecord) else {}
+            self.gossip.events("audited", passed=record.passed, failures=failures, removed=is_removed, **share)
 
     async def _save(self) -> None:
         async with self._saving:
             records = self.book.all()
-            if self._disks is None or records == self._saved:
-                return
-            # The next exchange tries again, and the chain's store already warns of a full disk.
-            with contextlib.suppress(*REFUSED, OSError), contextlib.closing(self._disks.open(FOLDER)) as disk:
-                await self._transport.offload_writing(partial(disk.write, FILE, [self.book.dump()]))
+            if records != self._saved and await self.write(FILE, self.book.dump):
                 self._saved = records
+
+    def read(self, name: str) -> bytes:
+        """Return a file of the audits' folder, or nothing if it cannot be read."""
+        if self._disks is not None and self._disks.has(FOLDER):
+            with contextlib.suppress(*REFUSED, OSError), contextlib.closing(self._disks.open(FOLDER)) as disk:
+                return disk.read(name)
+        return b""
+
+    async def write(self, name: str, dump: Callable[[], bytes]) -> bool:
+        """Replace such a file, and return whether that has worked. The chain's store already warns of a full disk."""
+        if self._disks is not None:
+            with contextlib.suppress(*REFUSED, OSError), contextlib.closing(self._disks.open(FOLDER)) as disk:
+                await self._transport.offload_writing(partial(disk.write, name, [dump()]))
+                return True
+        return False

@@ -16,14 +16,15 @@ MAX_FAILED = 4
 WITHHELD_LIMIT = 3
 """A reducer that has withheld its evidence in so many audits in a row gets no more partitions."""
 
-Cosine = Annotated[float, msgspec.Meta(ge=-2, le=2)]
+Score = Annotated[float, msgspec.Meta(ge=-2, le=2)]
 Cause = Literal["replay", "foreign", "repeated", "tokens"]
 CAUSES: dict[Cause, str] = {
-    "replay": "its update does not match a replay of its samples",
+    "replay": "its update does not show the samples that it states",
     "foreign": "it states samples that were not leased to it",
     "repeated": "it states samples for which it has been credited before",
     "tokens": "it claims more tokens than its stated samples hold",
 }
+"""``replay`` is the cause of a failed spot check. It has its name from the method of atoll 0.9.0."""
 
 
 class FailedAudit(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -32,10 +33,10 @@ class FailedAudit(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_f
     phase: Natural
     outer_step: Natural
     cause: Cause
-    score: Cosine = 0.0
-    """How well the update has matched its replay. It is 0 if the stated samples were false."""
-    level: Cosine = 0.0
-    """The score of an honest update that the auditor has made itself."""
+    score: Score = 0.0
+    """The share of the claimed work that was found, or 0 for a false statement. In atoll 0.9.0, it was a cosine."""
+    level: Score = 0.0
+    """The score of honest work."""
 
     def __str__(self) -> str:
         text = f"at outer step {self.outer_step}, {CAUSES[self.cause]}"
@@ -51,9 +52,9 @@ class TrackRecord(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_f
     passed: Natural = 0
     """The audits that it has passed."""
     checked_tokens: Natural = 0
-    """Its credited tokens up to the last of those. It keeps only these if it is named."""
+    """The tokens that it keeps if it is named: those that it has trained, as far as the audits show."""
     checked_step: Natural = 0
-    """The outer step of that audit, or else a step before its first work. A rewind to it undoes the unchecked work."""
+    """The outer step of its last pass, or else one before its first work. A rewind to it undoes all doubtful work."""
     failed: Annotated[tuple[FailedAudit, ...], msgspec.Meta(max_length=MAX_FAILED)] = ()
     """The audits for which it is named, oldest first. A failure that was not confirmed is never published."""
     withheld: Natural = 0
@@ -73,17 +74,34 @@ class TrackRecord(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_f
         return min(tokens, self.checked_tokens) if self.is_named else tokens
 
 
+class ShortRecord(TrackRecord, frozen=True, tag="short"):
+    """The record of a peer that is not named, but has clearly done less than two thirds of its claimed work."""
+
+    share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 1.0
+    """The share that it has done, and for which it is credited."""
+    phase: Natural = 0
+    """The phase of that finding. A later pardon voids it."""
+
+    def credited(self, tokens: int) -> int:
+        return min(super().credited(tokens), round(self.share * tokens))
+
+
+def in_full(record: TrackRecord) -> TrackRecord:
+    """Return a record without its failures and its share."""
+    return TrackRecord(record.peer, record.passed, record.checked_tokens, record.checked_step, (), record.withheld)
+
+
 class Activity(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="auditor"):
     """The auditor's report on its own work. It is renewed after each audit, and every few minutes between them."""
 
     audits: Natural = 0
-    """The audits that have ended with a verdict."""
+    """The checks of a member that have ended with a pass or a failure."""
     skipped: Natural = 0
-    """Those that could not be judged."""
+    """Those that have ended without either."""
     tokens: Natural = 0
-    """The tokens on which it has trained for all of them."""
+    """The tokens of the rows that it has probed for all of them."""
     seconds: Ratio = 0.0
-    """The duration of the last audit."""
+    """The duration of the last spot check, which covers several members."""
     obstacle: Annotated[str, msgspec.Meta(max_length=300)] = ""
     """Why the last attempt has failed, or an empty string. Pass it through ``printable`` before showing it."""
     audited_at: Natural = 0
@@ -93,7 +111,7 @@ class Activity(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fiel
 class Signed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """A record with its auditor's signature. Of two about the same peer, the one with the higher serial counts."""
 
-    record: TrackRecord | Activity
+    record: TrackRecord | ShortRecord | Activity
     auditor: Peer
     serial: Natural
     """The Unix time of signing in milliseconds, raised if necessary so that each record has a higher one."""

@@ -39,7 +39,11 @@ SUFFIX = 65
 REQUEST_SECONDS = 10.0
 """The time in which a member must send its request."""
 SPARE_REQUESTS = 8
-"""A member is answered this often in a round, and once more for each member and for every eighth chunk."""
+
+
+def max_requests(peers: int, chunks: int) -> int:
+    """Return how often a reducer of so many chunks answers each of so many peers in a round."""
+    return SPARE_REQUESTS + peers + chunks // 8
 
 
 def signed_suffix(signature: bytes) -> bytes:
@@ -148,9 +152,11 @@ class Shelf:
         if peer not in self._peers:
             return []
         self._requests[peer] += 1
-        max_requests = SPARE_REQUESTS + len(self._peers) + len(self._chunks) // 8
-        if self._requests[peer] > max_requests:
+        if self._requests[peer] > max_requests(len(self._peers), len(self._chunks)):
             return []
+        return self.entries(digest)
+
+    def entries(self, digest: bytes) -> list[tuple[BytesLike | _Stored, bytes]]:
         return self._chunks.get(digest, [])
 
     def read(self, stored: _Stored) -> bytes:
@@ -220,11 +226,11 @@ class Evidence:
         return self._open_requests > 0 or asyncio.get_running_loop().time() < self._needed_at + quiet
 
     async def read(self, request: bytes) -> list[bytes]:
-        """Return the frames with which :meth:`serve` would answer this peer itself, or none."""
+        """Return the frames with which :meth:`serve` would answer, or none. This peer may read any number of them."""
         shelf = self._shelves.get(request[:32])
         if shelf is None:
             return []
-        entries = shelf.take(self._transport.peer_id, request[32:])
+        entries = shelf.entries(request[32:])
         return [bytes(await self._payload(shelf, data)) + suffix for data, suffix in entries]
 
     async def _payload(self, shelf: Shelf, data: BytesLike | _Stored) -> BytesLike:

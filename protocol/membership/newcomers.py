@@ -93,7 +93,7 @@ class Situation:
     """The trusted nodes that were there a moment ago, and may only be restarting or entering a new phase."""
     has_auditor: bool = True
     is_auditor_member: bool = False
-    """Whether one of those nodes is the auditor, and can audit only while the others fill the quorum without it."""
+    """Whether one of those nodes is the auditor. With atoll 0.9.0, it audits only while the others fill the quorum."""
     is_running: bool = True
     is_stopped: bool = False
     is_finished: bool = False
@@ -178,5 +178,5 @@ def has_wasted_seat(newcomer: Newcomer) -> bool:
 
 
 def expected_wait(place: int, round_seconds: float, audit_seconds: float) -> float:
-    """Return roughly how many seconds a place in line takes. An audit waits for a round, and then repeats it."""
+    """Return roughly how many seconds a place in line takes. An audit waits for a round, and then checks it."""
     return place * AUDITS_PER_SEAT * (round_seconds + max(audit_seconds, round_seconds))

@@ -129,7 +129,7 @@ class Dht(ABC):
 DHT_READ, DHT_WRITE = "dht/read", "dht/write"
 """The names under which the DHT asks :meth:`Admission.allows`. To write is also to be a DHT node."""
 
-PUBLIC = frozenset({"admission/1", "manifest/1", "phases/1", "audits/1", "/atoll/run/1"})
+PUBLIC = frozenset({"admission/1", "manifest/1", "phases/1", "audits/1", "audits/2", "/atoll/run/1"})
 """The services that need no ticket, and that a dismissed peer may still use."""
 
 

@@ -15,6 +15,11 @@ from operator import attrgetter
 from types import ModuleType
 
 MODULES = {
+    "node.runtime.auditing.replay_trainer": "node.runtime.auditing.model_prober",
+    "node.runtime.fetching.replay_feed": "node.runtime.fetching.audit_feed",
+    "protocol.audit.replay": "protocol.audit.spot_check",
+    "protocol.audit.scores": "protocol.audit.findings",
+    "protocol.audit.trainer": "protocol.audit.prober",
     "bootstrap.disk_watch": "bootstrap.duties.disk",
     "bootstrap.relay": "bootstrap.duties.relay",
     "bootstrap.stages": "bootstrap.chains",

@@ -6,6 +6,8 @@ from types import SimpleNamespace
 
 import numpy as np
 
+from atoll.node.runtime.auditing.rows import draw_units
+
 from .support.elastic_swarms import BATCH, TOKENS, elastic_manifest
 from .swarm import start_params
 
@@ -31,6 +33,22 @@ class ArithmeticLearner:
         self.weights -= np.float32(0.01) * self.momentum
 
 
+class ArithmeticProber:
+    def __init__(self, parameters):
+        self.parameters = parameters
+
+    async def matrices(self):
+        return [slice(first, first + self.parameters // 4) for first in range(0, self.parameters, self.parameters // 4)]
+
+    async def draw(self, spans, count, random):
+        return draw_units(None, spans, count, random)
+
+    async def match(self, weights, places, updates, units, random):
+        sent = np.nan_to_num([np.concatenate([update(place) for place in places]) for update in updates])
+        gradients = np.array([_direction(1 + unit, self.parameters) for unit in units])
+        return sent @ np.concatenate([gradients[:, place] for place in places], axis=1).T
+
+
 class ArithmeticToy:
     """Takes the place of :class:`.learning.Toy`, in a run with the rules of a new one."""
 
@@ -43,3 +61,6 @@ class ArithmeticToy:
 
     def learner(self, weights, precision=None):
         return ArithmeticLearner(weights)
+
+    def prober(self):
+        return ArithmeticProber(len(self.initial))

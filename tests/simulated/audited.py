@@ -21,7 +21,7 @@ from atoll.protocol.rules.counting.work import credited
 from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
 from atoll.protocol.wire.messages import hash_of
 
-from .learning import ForgingIsland, LazyIsland, LearningIsland, ReplayTrainer, ShuffledIsland, Toy
+from .learning import ForgingIsland, LazyIsland, LearningIsland, PartialIsland, ShuffledIsland, Toy
 from .steered import Subfolders
 from .swarm import Swarm
 from .tickets import BOOTSTRAP, OWNER, MemoryFile
@@ -41,6 +41,20 @@ def audited(manifest, auditor="auditor", *, remove=True):
     return manifest.replace(audit={"auditor": peer_id(auditor), "remove": remove}).sign(OWNER)
 
 
+class TimedProber:
+    """Makes a prober take virtual time, and counts its rows."""
+
+    def __init__(self, prober, probe_time):
+        self.matrices, self.draw = prober.matrices, prober.draw
+        self._prober, self._probe_time = prober, probe_time
+        self.units = 0
+
+    async def match(self, weights, places, updates, units, random):
+        self.units += len(units)
+        await asyncio.sleep(self._probe_time * len(units))
+        return await self._prober.match(weights, places, updates, units, random)
+
+
 @dataclass
 class AuditedSwarm(Swarm):
     """``conducts`` says how members cheat, by name. An auditor is added like any peer, and may also train."""
@@ -48,8 +62,8 @@ class AuditedSwarm(Swarm):
     toy: Toy | None = None
     conducts: dict[str, str] = field(default_factory=dict)
     precisions: dict[str, str] = field(default_factory=dict)
-    auditor_speed: float = 1.0
-    """The auditor's speed, as a multiple of a planned member's."""
+    probe_time: float = STEP_TIME * 10 / 150
+    """The virtual seconds for a row. By default, a round leaves time for about as many as at the guide's sizes."""
 
     def __post_init__(self):
         super().__post_init__()
@@ -62,7 +76,7 @@ class AuditedSwarm(Swarm):
         """The error with which each removed peer has ended."""
         self.audits = []
         """The fields of each ``audit`` event, with the member's name as ``name``."""
-        self.trainer = ReplayTrainer(self.toy, STEP_TIME / self.batch / self.auditor_speed)
+        self.prober = TimedProber(self.toy.prober(), self.probe_time)
         self.server_disk = MemoryDisk()
         self.server = self.network.host("server", peer_id=BOOTSTRAP.peer_id)
         self.server.run(self.serve)
@@ -93,7 +107,7 @@ class AuditedSwarm(Swarm):
                 self.removals[name] = error
                 await asyncio.Event().wait()
             self.keepers[name] = run.audits
-            self.auditors[name] = Auditor(run.audits, self.trainer.open, self._credited)
+            self.auditors[name] = Auditor(run.audits, self.prober, self._credited)
             yield
 
     def _note(self, name, event, /, **fields):
@@ -126,10 +140,18 @@ class AuditedSwarm(Swarm):
             return ShuffledIsland(self.toy, step_time)
         if conduct.startswith("lazy"):
             return LazyIsland(self.toy, step_time, one_in=int(conduct.split()[1]))
+        params = partial(self._params, name)
+        if conduct in PartialIsland.PARTS:
+            return PartialIsland(self.toy, step_time, conduct, params, lambda: np.linalg.norm(self.forge(name)))
         speed = 8 if "8 times" in conduct else 1
-        return ForgingIsland(self.toy, step_time / speed, partial(self._params, name), partial(self.forge, name))
+        is_honest = partial(self._has_just_failed, name) if conduct == "trains after each failure" else lambda: False
+        return ForgingIsland(self.toy, step_time / speed, params, partial(self.forge, name), is_honest)
 
     # --- cheating
+
+    def _has_just_failed(self, name):
+        """This cheat is told of each failure, which a real one cannot see. It then trains until a check finds that."""
+        return self.verdicts(name)[-1:] == ["failed"]
 
     def _params(self, name):
         return self.life(name).peer.replica.params

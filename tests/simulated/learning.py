@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 from functools import cached_property, partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import torch
@@ -17,12 +16,14 @@ from atoll.node.organiser.drafts.manifest_draft import Tables
 from atoll.node.organiser.drafts.new_draft import DraftOptions, write_draft
 from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.organiser.drafts.signing import sign_draft
+from atoll.node.runtime.auditing.model_prober import ModelProber
 from atoll.node.runtime.session import data_of
 from atoll.node.training.evaluate import Evaluator
+from atoll.node.training.held_model import HeldModel
 from atoll.node.training.learner import Learner
 from atoll.node.training.options import DeviceOptions
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.statements import first_units, units_in
+from atoll.protocol.rules.statements import first_units
 from atoll.protocol.sync.files import files_beside
 
 from .island import SimulatedIsland
@@ -37,9 +38,9 @@ class Toy:
     ``flags`` are that command's options, and ``words`` its ``--set`` words.
     """
 
-    def __init__(self, folder: Path, *, nodes=8, rounds=100, words=(), **flags):
+    def __init__(self, folder: Path, *, nodes=8, rounds=100, words=(), layers=1, **flags):
         flags = {"context": 32, "batch": 4, "inner_steps": 10, "codec": "int2"} | flags
-        sizes = [] if "model" in flags else [f"model.{key}={value}" for key, value in TOY.items()]
+        sizes = [] if "model" in flags else [f"model.{key}={value}" for key, value in (TOY | {"layers": layers}).items()]
         tokens = nodes * rounds * flags["inner_steps"] * flags["batch"] * flags["context"]
         file = folder / "run.toml"
         write_draft(file, DraftOptions(RunSettings.read(flags, [*sizes, *words]), tokens, nodes))
@@ -68,6 +69,9 @@ class Toy:
             learner._autocast = partial(torch.autocast, "cpu", getattr(torch, precision))
             learner.optimizer.muon.dtype = getattr(torch, precision)
         return learner
+
+    def prober(self):
+        return ModelProber(ToyMeans(self), at_once)
 
     @cached_property
     def evaluator(self):
@@ -142,45 +146,105 @@ class LazyIsland(LearningIsland):
         self.learner.step(self.batch_units[:: self.one_in], self.outer_step, self._steps)
 
 
+class PartialIsland(LearningIsland):
+    """Claims all its samples, and sends a part of the work at the length of the whole. ``part`` is one of ``PARTS``."""
+
+    PARTS = ("the first step", "a third of the steps", "the start of each row", "the last layer")
+
+    def __init__(self, toy, step_time, part, params, length):
+        super().__init__(toy, step_time)
+        self._part, self._params, self._length = part, params, length
+        self._is_first = True
+        self._all_steps = 0
+
+    @cached_property
+    def learner(self):
+        learner = self.toy.learner(self.local)
+        if self._part == "the start of each row":
+            samples = learner.samples
+            learner.samples = SimpleNamespace(batch=lambda units: samples.batch(units).shortened(samples.context // 8))
+        return learner
+
+    def _train(self, first):
+        self._all_steps += 1
+        is_skipped = {"the first step": not self._is_first, "a third of the steps": self._all_steps % 3}
+        self._is_first = False
+        if is_skipped.get(self._part):
+            return
+        if self._part == "the first step":
+            self.learner.optimizer.reset()
+        before = self.local.copy()
+        super()._train(first)
+        if self._part == "the last layer":
+            frozen = sum(map(sum, spec_of(self.toy.model).layer_sizes[:-2]))
+            self.local[:frozen] = before[:frozen]
+
+    def _snapshot(self):
+        self._is_first = True
+        update = self._params() - self.local
+        if self._steps and update.any():
+            self.local[:] = self._params() - update * np.float32(self._length() / np.linalg.norm(update))
+            if self.frozen is not None:
+                self.frozen[:] = self.local
+        return super()._snapshot()
+
+
 class ForgingIsland(LearningIsland):
-    """Counts steps that it never takes, and sends what ``forge`` returns. While ``is_honest`` holds, it trains."""
+    """Counts steps that it never takes, and sends what ``forge`` returns. It trains if ``is_honest`` says so."""
 
     def __init__(self, toy, step_time, params, forge, is_honest=lambda: False):
         super().__init__(toy, step_time)
         self._params, self._forge, self._is_honest = params, forge, is_honest
+        self._were_honest = []
+        self._is_honest_now = None
+
+    @property
+    def honest_share(self):
+        return np.mean(self._were_honest)
 
     def _train(self, first):
-        if self._is_honest():
+        if self._is_honest_now is None:
+            self._is_honest_now = self._is_honest()
+        self._were_honest.append(self._is_honest_now)
+        if self._is_honest_now:
             super()._train(first)
 
     def _snapshot(self):
-        if self._steps and not self._is_honest():
+        was_honest, self._is_honest_now = self._is_honest_now, None
+        if self._steps and not was_honest:
             self.local[:] = self._params() - self._forge()
             if self.frozen is not None:
                 self.frozen[:] = self.local
         return super()._snapshot()
 
 
-class ReplayTrainer:
-    """An auditor's trainer, which takes ``unit_time`` virtual seconds for each sample unit."""
+class ToyMeans:
+    """Gives the node's prober a toy's model and samples."""
 
-    def __init__(self, toy, unit_time):
-        self.weights = toy.initial.copy()
-        self.learner = toy.learner(self.weights)
-        self.unit_time = unit_time
-        self.units = 0
+    def __init__(self, toy):
+        self.toy = toy
 
-    @contextlib.asynccontextmanager
-    async def open(self):
-        yield self
+    @cached_property
+    def held(self):
+        with looking_in(self.toy._files):
+            return HeldModel(self._spec, torch.device("cpu"))
 
-    async def train(self, weights, spans, steps, outer_step):
-        if weights is not None:
-            self.weights[:] = weights
-            self.learner.optimizer.reset()
-        units = units_of(spans)
-        for step in range(steps):
-            self.learner.step(units[step * len(units) // steps : (step + 1) * len(units) // steps], outer_step, step)
-        self.units += len(units)
-        await asyncio.sleep(self.unit_time * units_in(spans))
-        return self.weights
+    @cached_property
+    def _spec(self):
+        with looking_in(self.toy._files):
+            spec = spec_of(self.toy.model)
+            assert spec.tensors
+        return spec
+
+    async def spec(self):
+        return self._spec
+
+    async def model(self):
+        return self.held
+
+    async def data(self):
+        return self.toy.samples, None
+
+
+async def at_once(function):
+    return function()

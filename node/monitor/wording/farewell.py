@@ -114,9 +114,9 @@ def _describe_total(
     own = credits.contributors().get(contributor)
     if own is None:
         return "This node has no record of work of yours in the model."
-    if record is not None and record.is_named:
+    if record is not None and (record.is_named or record.credited(own.tokens) < own.tokens):
         kept = describe_credit(round(record.credited(own.tokens) * fill), None, unit)
-        return f"You are credited with {kept}, because this node's work after its last passed audit does not count."
+        return f"You are credited with {kept}, because the audits have not found the rest of this node's work."
     tokens = round(own.tokens * fill)
     if credits.missing:
         return f"You have contributed at least {describe_credit(tokens, None, unit)}. Thank you!"

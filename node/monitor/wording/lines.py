@@ -52,7 +52,7 @@ class Wording:
             self._phase = event
         elif kind == "progress":
             self._seconds_left = event.get("eta")
-        elif kind == "audited" and not event.get("failures"):
+        elif _is_pass(event):
             self._passes += 1
         elif kind == "commit" and event.get("averaged", True):
             self._lone_in_a_row = self._lone_in_a_row + 1 if event.get("lone") else 0
@@ -77,7 +77,7 @@ class Wording:
             return f"resuming from the state folder at {self._position(event)}"
         if kind == "anchor":
             return None
-        if kind == "audited" and not event.get("failures") and self._passes > 1:
+        if _is_pass(event) and self._passes > 1:
             return None
         if kind == "exit" and event.get("finished"):
             return "this peer has left the run"
@@ -148,3 +148,7 @@ def describe_credit(tokens: int, share: float | None, unit: str = "tokens") -> s
         return text
     decimals = 0 if share >= 0.1 else 2
     return f"{text} ({100 * share:.{decimals}f} % of all)"
+
+
+def _is_pass(event: Event) -> bool:
+    return bool(event["event"] == "audited" and not event.get("failures") and "share" not in event)

@@ -117,13 +117,8 @@ async def _explain(steering: Steering, proposal: Proposal, names: Mapping[str, s
         )
         if not any(record.peer == auditor for record in steering.records):
             proposal.warnings.append("that peer is not present, and nobody is audited until it is")
-        trainers = {record.peer for record in steering.records if record.state in TRAINERS}
-        needed = after.round.contributors
-        if auditor in trainers and needed > 1 and len(trainers) <= needed:
-            proposal.warnings.append(
-                f"the run needs that node for its quorum of {needed}, so nobody is audited until {needed} other nodes "
-                "train; an observer can always audit"
-            )
+        if any(record.peer == auditor and record.state in TRAINERS for record in steering.records):
+            proposal.notes.append("a node audits on one CPU thread, with a second copy of the model in its RAM")
 
     named = named_peers(await steering.audit_book() or AuditBook(), proposal.phase)
     members = several(len(named), "named member")

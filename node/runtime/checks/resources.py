@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import shutil
 from collections.abc import Sequence
@@ -21,6 +22,7 @@ from atoll.node.models.config import AnyModelConfig, InnerConfig, read_model_tab
 from atoll.node.models.files import listing, stored
 from atoll.node.monitor.console import human_bytes
 from atoll.node.sizing import host
+from atoll.node.sizing.audit import check_size
 from atoll.node.sizing.choice import Hardware, Workload, choose_fit
 from atoll.node.sizing.device import Fit, Precision, halvings
 from atoll.node.sizing.shape import ModelShape
@@ -32,7 +34,7 @@ from atoll.protocol.base.shutdown import aside
 from atoll.protocol.base.vectors import Vectors
 from atoll.protocol.rules.manifest import Manifest
 
-from ..options import Encode, NodeOptions, Offload
+from ..options import NodeOptions, Offload
 from ..owner_limits import PAUSE_FILE
 
 if TYPE_CHECKING:
@@ -112,8 +114,8 @@ async def check_resources(
         ResourceError: The run cannot fit, and the user has not asked to skip the check.
     """
     held = held or Holdings()
-    if manifest.audit.auditor == log.peer:  # An auditor encodes on the host.
-        options = replace(options, encode=Encode.host)
+    if manifest.audit.auditor == log.peer:
+        options = await aside(partial(_beside_audits, options, manifest, held.memory))
     survey = held.survey or await _survey(options.device)
     shape = await aside(partial(ModelShape.from_manifest, manifest))
     assert store.vectors.folder is not None
@@ -133,6 +135,16 @@ async def check_resources(
     store.vectors = Vectors(store.vectors.folder, needs.settings.on_disk)
     held.survey, held.memory = survey, needs.memory.trainer + needs.memory.shared
     return needs.settings
+
+
+def _beside_audits(options: NodeOptions, manifest: Manifest, held: int) -> NodeOptions:
+    """Return options that leave RAM for the audits. If there is too little, the node only trains, and says why."""
+    free = min(available_memory() + held, options.memory_share or math.inf)
+    left = free - check_size(manifest).ram_on_cpu(has_model=False)
+    least = host.offloaded(host.HostSettings.from_manifest(manifest))
+    if left < host.host_memory(ModelShape.from_manifest(manifest), least).total:
+        return options
+    return replace(options, memory_share=int(left))
 
 
 async def check_before_waiting(options: NodeOptions, manifest: Manifest, folder: Path) -> None:

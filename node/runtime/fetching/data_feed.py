@@ -29,13 +29,13 @@ from atoll.protocol.wire.cursor import Cursor
 from atoll.protocol.wire.transport import PeerId
 
 from ..session import Session
+from .audit_feed import AuditFeed
 from .data_sharing import MAX_TEXT_FILE as MAX_TEXT_FILE
 from .data_sharing import RETRY_DELAY as RETRY_DELAY
 from .data_sharing import START_ATTEMPTS as START_ATTEMPTS
 from .data_sharing import SharedData
 from .data_worker import DataWorker
 from .download_progress import REPORT_EVERY as REPORT_EVERY
-from .replay_feed import ReplayFeed
 
 LOOKAHEAD = 10.0
 """Seconds by which data should be ready before the trainer needs it."""
@@ -131,7 +131,7 @@ class DataFeed:
         """The parts whose shards are to be fetched."""
         self._open: set[int] = set()
         """The shards that take turns at the trainer's place in the data."""
-        self._replay: ReplayFeed | None = None
+        self._audit: AuditFeed | None = None
         self._validation_tokens: set[Path] = set()
         self._busy: set[Part] = set()
         self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -248,38 +248,32 @@ class DataFeed:
         await self._worker.close()
 
     @contextlib.contextmanager
-    def replaying(self) -> Iterator[ReplayFeed]:
+    def auditing(self) -> Iterator[AuditFeed]:
         """Yield the feed of an audit. Its parts come after the node's own, and their failures are no :attr:`fault`."""
-        parts_ahead = 2 * self._group_size * len(self._schedule.sources)
-        self._replay = ReplayFeed(self._schedule, self._cache, parts_ahead, self._changed.set)
+        self._audit = AuditFeed(self._cache, self._changed.set)
         try:
-            yield self._replay
+            yield self._audit
         finally:
-            self._replay = None
-
-    async def end_reader(self) -> None:
-        """End the process that tokenises, to free its memory. It is started again when a part is needed."""
-        await self._worker.close()
+            self._audit = None
 
     async def _tokenise(self) -> None:
         while True:
             await self._changed.wait()
             self._changed.clear()
             await self._prepare_wanted()
-            if self._replay is not None:
-                await self._prepare_for(self._replay)
+            if self._audit is not None:
+                await self._prepare_for(self._audit)
 
-    async def _prepare_for(self, replay: ReplayFeed) -> None:
+    async def _prepare_for(self, audit: AuditFeed) -> None:
         """Try once to tokenise the next part of an audit."""
-        part = replay.next_part()
+        part = audit.next_part()
         if part is None:
             return
         try:
             await self._prepare(part, self._worker)
         except (AtollError, OSError) as error:
-            replay.error = error
+            audit.error = error
         else:
-            replay.on_ready()
             self._changed.set()
 
     async def _prepare_wanted(self) -> None:
@@ -399,7 +393,7 @@ class DataFeed:
                 return
             self._busy.add(part)
             try:
-                needed = {*self._wanted, *self._ahead, *self._busy, *(self._replay.wanted if self._replay else ())}
+                needed = {*self._wanted, *self._ahead, *self._busy, *(self._audit.wanted if self._audit else ())}
                 keep = {cache.tokens(one) for one in needed} | {cache.unpacked(one.shard) for one in needed}
                 keep |= set(map(cache.unpacked, self._open)) | self._validation_tokens
                 keep |= {path for one in {one.shard: one for one in needed}.values() for path in self._downloads(one)}

@@ -79,7 +79,8 @@ class Answering:
             self._work.attempt(partial(self._store, evaluator, params, outer_step, prompts), is_needed=is_last)
 
     def _store(self, evaluator: Evaluator, params: Floats, outer_step: int, prompts: list[Prompt]) -> None:
-        answers = Answers(outer_step, self._rows(evaluator, params, prompts))
+        with evaluator.held.using():
+            answers = Answers(outer_step, self._rows(evaluator, params, prompts))
         if self._prompts() == prompts:  # The owner may have withdrawn them meanwhile.
             write_answers(self._folder, answers)
 

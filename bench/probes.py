@@ -1,0 +1,144 @@
+"""Measures how clearly a spot check finds a trained row, and what it costs at the guide's sizes.
+
+``strength``
+    Trains a preset with the node's learner, and then one round with as many tokens for each hidden weight as a member
+    has in the plan of ``--preset 150m --nodes 12 --days 14``. The update gets a residual and is encoded with ``int2``.
+    A row's *z* is its distance from the median control, in the controls' standard deviations::
+
+        python -m bench.probes strength --preset 10m --layers 4
+
+``time``
+    Times a check with random weights, and calculates from that how long a verdict takes::
+
+        python -m bench.probes time --preset 150m
+"""
+
+from __future__ import annotations
+
+import re
+import sysconfig
+from collections import Counter
+from pathlib import Path
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from atoll.node.data.samples import ArraySamples
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import InnerConfig, ModelConfig
+from atoll.node.training.learner import Learner
+from atoll.node.training.options import DeviceOptions
+from atoll.protocol.base.vectors import Floats
+from atoll.protocol.codecs import get_codec
+
+TOKENS_PER_WEIGHT = 0.173
+"""A member's round of that plan has 165 × 150 × 1,024 tokens, and the model has 146M hidden weights."""
+STEPS = 150
+WORDS = 2048
+WARM_STEPS = 300
+WARM_TOKENS = 2048
+
+
+def read_words() -> NDArray[np.int16]:
+    """Return the source of the standard library and of PyTorch, as the numbers of its most common words."""
+    homes = Path(sysconfig.get_path("stdlib")), Path(torch.__file__).parent
+    files = [*homes[0].glob("*.py"), *homes[0].glob("*/*.py"), *homes[1].glob("*/*.py")]
+    texts = (path.read_bytes() for path in sorted(files) if path.parent.name not in ("test", "encodings"))
+    words = [word for text in texts for word in re.findall(rb"[A-Za-z]+|\S", text)]
+    numbers = {word: number for number, (word, _) in enumerate(Counter(words).most_common(WORDS))}
+    return np.array([numbers[word] for word in words if word in numbers], np.int16)
+
+
+def encoded(update: Floats, random: np.random.Generator) -> Floats:
+    """Return what arrives of an update, with the residual of some earlier rounds of the same size."""
+    codec = get_codec("int2")
+    residual = np.zeros_like(update)
+    decoded = np.empty_like(update)
+    for sign in [*(random.choice(np.float32([-1, 1]), len(update)) for _ in range(6)), 1]:
+        owed = sign * update + residual
+        codec.decode(codec.encode(owed), len(owed), decoded)
+        residual = owed - decoded
+    return decoded
+
+
+def train_round(model: ModelConfig, samples: ArraySamples) -> dict[str, NDArray[np.generic]]:
+    """Return the weights before a round, its update as it arrives, and its sample units."""
+    spec = spec_of(model)
+    hidden = sum(tensor.size for tensor in spec.tensors if tensor.name not in spec.embeddings)
+    batch = round(TOKENS_PER_WEIGHT * hidden / STEPS / model.context)
+    rates = {"lr": 0.007, "adamw_lr": 0.002, "momentum": 0.85, "warmup": 0.01, "decay": "wsd"}
+    weights = spec.initial()
+    inner = InnerConfig.from_table(rates | {"batch": batch})
+    learner = Learner(model, inner, STEPS, 20, samples, weights, device="cpu", options=DeviceOptions(compile=False))
+    warm = np.arange(WARM_STEPS * (WARM_TOKENS // model.context)).reshape(WARM_STEPS, -1)
+    for step, units in enumerate(warm):
+        learner.step(units, 0, step)
+    start = weights.copy()
+    claimed = warm.size + np.arange(STEPS * batch)
+    for step, units in enumerate(claimed.reshape(STEPS, -1)):
+        loss = learner.step(units, 2, step)
+    print(f"{hidden:,} hidden weights, {claimed.size * model.context:,} tokens, loss {loss:.2f}", flush=True)
+    return {"start": start, "update": encoded(start - weights, np.random.default_rng(0)), "claimed": claimed}
+
+
+def whitened(spec: ModelSpec, weights: Floats, samples: ArraySamples, updates: list[Floats], first: int) -> Probes:
+    """Return a check that is ready to probe, after it has learned from the units that begin at ``first``."""
+    random = np.random.default_rng(0)
+    places = draw_places(matrices_of(spec), ChunkLayout(spec.parameters, 1 << 20), COMPARED, random)
+    probes = Probes(HeldModel(spec, torch.device("cpu")), halved(weights), places, random)
+    for unit in range(first, first + WHITENING_ROWS):
+        probes.learn(samples.batch(np.array([unit])))
+    probes.whiten([update.__getitem__ for update in updates])
+    return probes
+
+
+def strength(model: ModelConfig, rows: int, kept: Path | None) -> None:
+    words = read_words()
+    samples = ArraySamples(words, words[:0], model.context, 0)
+    trained = dict(np.load(kept)) if kept and kept.exists() else train_round(model, samples)
+    if kept:
+        np.savez(kept, **trained)
+    claimed = trained["claimed"]
+    end = int(claimed[-1]) + 1
+    probes = whitened(spec_of(model), trained["start"], samples, [trained["update"]], end + rows)
+    for unit in *np.random.default_rng(0).choice(claimed, rows, replace=False), *range(end, end + rows):
+        probes.probe(samples.batch(np.array([unit])))
+    own, controls = np.split(probes.scores()[0], 2)
+    low, median, high = np.quantile(controls, [0.16, 0.5, 0.84])
+    z = (own - median) / (high - low) * 2
+    print(f"{len(claimed):,} rows; median z {np.median(z):.1f}; missed {np.mean(z <= 0):.0%} and {np.mean(own <= 0):.0%}")
+
+
+def timing(model: ModelConfig, rows: int) -> None:
+    spec = spec_of(model)
+    tokens = np.random.default_rng(0).integers(model.vocab, size=1 << 20)
+    samples = ArraySamples(tokens, tokens[:0], model.context, 0)
+    weights = spec.initial()
+    began = time.process_time()
+    probes = whitened(spec, weights, samples, [weights] * MAX_MEMBERS, 0)
+    prepared = time.process_time()
+    for unit in range(rows):
+        probes.probe(samples.batch(np.array([unit])))
+    each = (time.process_time() - prepared) / rows
+    print(f"{each:.1f} CPU seconds for a row, and {prepared - began - WHITENING_ROWS * each:.0f} more for a check")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("part", choices=["strength", "time"])
+    parser.add_argument("--preset", default="tiny")
+    parser.add_argument("--layers", type=int, help="fewer layers than the preset has")
+    parser.add_argument("--rows", type=int, help="the rows to probe")
+    parser.add_argument("--keep", type=Path, help="an .npz file for the trained round, which is used if it exists")
+    args = parser.parse_args()
+    torch.set_num_threads(1)
+    table = {"preset": args.preset} | ({"layers": args.layers} if args.layers else {})
+    if args.part == "strength":
+        strength(ModelConfig.from_table(table | {"vocab": WORDS}), args.rows or 150, args.keep)
+    else:
+        timing(ModelConfig.from_table(table | {"vocab": 49_152}), args.rows or 2)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,74 @@
+"""The memory and the arithmetic of an auditor's spot check, calculated from the model's shape."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from atoll.protocol.audit.collection import compared_values
+from atoll.protocol.audit.spot_check import MAX_MEMBERS
+from atoll.protocol.codecs import get_codec
+from atoll.protocol.rules.manifest import Manifest
+
+from .device import Precision, Settings, activation_bytes, device_memory
+from .host import CPU_PRETRAINED, CPU_TRAINER
+from .shape import ModelShape
+
+
+@dataclass(frozen=True)
+class CheckSize:
+    """A spot check in a run with so many members and fragments, whose codec takes so many bytes for a value."""
+
+    shape: ModelShape
+    members: int
+    fragments: int
+    bytes_per_value: float
+
+    @property
+    def values(self) -> int:
+        """How many values of each update are compared."""
+        shape = self.shape
+        matrices = shape.trained if shape.frozen else shape.trained - shape.embeddings
+        return min(compared_values(self.members, self.bytes_per_value), matrices // self.fragments)
+
+    @property
+    def evidence(self) -> int:
+        """The bytes of all members' contributions to those values."""
+        return round(self.members * self.bytes_per_value * self.values)
+
+    @property
+    def ram(self) -> int:
+        """The bytes in RAM on any device, without the model and its pass."""
+        collected = 2 * (2 * self.shape.trained + self.evidence)  # For the present check, and for the next.
+        whitened = 2 * min(self.members, MAX_MEMBERS)
+        moments_and_gradient = 28
+        return collected + (whitened + moments_and_gradient) * self.values
+
+    def pass_bytes(self, precision: Precision = "float32") -> int:
+        """Return the bytes on the device for the gradient of one row."""
+        shape = self.shape
+        logits = 3 * 4 * shape.context * shape.vocab
+        return activation_bytes(shape, Settings(precision=precision, runtime=0)) + logits + 4 * self.values
+
+    def model_bytes(self, precision: Precision = "float32") -> int:
+        """Return the bytes of the model on the device. An observer that evaluates holds it anyway."""
+        memory = device_memory(self.shape, Settings(precision=precision, runtime=0))
+        return memory.weights + memory.frozen
+
+    def ram_on_cpu(self, *, has_model: bool) -> int:
+        """Return all that auditing adds to the RAM of a process, which may already hold the model."""
+        libraries = CPU_TRAINER + (0 if self.shape.is_builtin else CPU_PRETRAINED)
+        return self.ram + self.pass_bytes() + (0 if has_model else self.model_bytes() + libraries)
+
+    def operations(self, tokens: float) -> float:
+        """Return the floating-point operations for a row of so many tokens. Few matrices need their gradient."""
+        shape = self.shape
+        multiplied = shape.total - shape.embeddings + shape.vocab * shape.width
+        attention = 3 * shape.layers * shape.width * tokens
+        return tokens * (4 * multiplied + 2 * attention + 2 * self.values)
+
+
+def check_size(manifest: Manifest) -> CheckSize:
+    rules = manifest.round
+    sample = 1 << 18
+    bytes_per_value = get_codec(manifest.codec.format).encoded_size(sample) / sample
+    return CheckSize(ModelShape.from_manifest(manifest), rules.max_group, rules.fragments, bytes_per_value)

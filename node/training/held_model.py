@@ -1,0 +1,40 @@
+"""One network on a device, which an observer's evaluations and its audits use in turn."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Iterator
+
+import torch
+
+from atoll.node.models.spec import ModelSpec
+
+from .device import precision
+from .learner import within_memory
+
+
+class HeldModel:
+    """A network without dropout, whose trained weights are in ``flat``. Each user loads its own.
+
+    Raises:
+        ResourceError: The device has no room for it.
+    """
+
+    def __init__(self, spec: ModelSpec, device: torch.device) -> None:
+        self.device = device
+        with within_memory(device):
+            self.flat = torch.empty(spec.parameters, device=device)
+            self.network = spec.build(self.flat, precision(device))
+        self.network.eval()
+        self._lock = threading.RLock()
+        self._last_user: object = None
+
+    @contextlib.contextmanager
+    def using(self, user: object = None) -> Iterator[bool]:
+        """Keep other threads out for a block, and yield whether ``user`` was the last to load weights."""
+        with self._lock, within_memory(self.device):
+            is_loaded = user is not None and user is self._last_user
+            self._last_user = None
+            yield is_loaded
+            self._last_user = user
