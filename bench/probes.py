@@ -15,8 +15,10 @@
 
 from __future__ import annotations
 
+import argparse
 import re
 import sysconfig
+import time
 from collections import Counter
 from pathlib import Path
 
@@ -27,10 +29,17 @@ from numpy.typing import NDArray
 from atoll.node.data.samples import ArraySamples
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, ModelConfig
+from atoll.node.models.spec import ModelSpec
+from atoll.node.runtime.auditing.model_prober import WHITENING_ROWS, matrices_of
+from atoll.node.training.held_model import HeldModel
 from atoll.node.training.learner import Learner
 from atoll.node.training.options import DeviceOptions
+from atoll.node.training.probes import Probes
+from atoll.protocol.audit.collection import COMPARED, draw_places, halved
+from atoll.protocol.audit.spot_check import MAX_MEMBERS
 from atoll.protocol.base.vectors import Floats
 from atoll.protocol.codecs import get_codec
+from atoll.protocol.diloco.layout import ChunkLayout
 
 TOKENS_PER_WEIGHT = 0.173
 """A member's round of that plan has 165 × 150 × 1,024 tokens, and the model has 146M hidden weights."""
@@ -107,7 +116,8 @@ def strength(model: ModelConfig, rows: int, kept: Path | None) -> None:
     own, controls = np.split(probes.scores()[0], 2)
     low, median, high = np.quantile(controls, [0.16, 0.5, 0.84])
     z = (own - median) / (high - low) * 2
-    print(f"{len(claimed):,} rows; median z {np.median(z):.1f}; missed {np.mean(z <= 0):.0%} and {np.mean(own <= 0):.0%}")
+    missed = f"{np.mean(z <= 0):.0%} and {np.mean(own <= 0):.0%}"
+    print(f"{len(claimed):,} rows; median z {np.median(z):.1f}; missed {missed}")
 
 
 def timing(model: ModelConfig, rows: int) -> None:

@@ -40,7 +40,8 @@ class Toy:
 
     def __init__(self, folder: Path, *, nodes=8, rounds=100, words=(), layers=1, **flags):
         flags = {"context": 32, "batch": 4, "inner_steps": 10, "codec": "int2"} | flags
-        sizes = [] if "model" in flags else [f"model.{key}={value}" for key, value in (TOY | {"layers": layers}).items()]
+        shape = {} if "model" in flags else TOY | {"layers": layers}
+        sizes = [f"model.{key}={value}" for key, value in shape.items()]
         tokens = nodes * rounds * flags["inner_steps"] * flags["batch"] * flags["context"]
         file = folder / "run.toml"
         write_draft(file, DraftOptions(RunSettings.read(flags, [*sizes, *words]), tokens, nodes))
