@@ -193,6 +193,7 @@ class Auditor:
         self._allowance.note_fetch(collector.fetched, is_urgent=is_urgent)
         self._collected = audited, collector.sent
         self._changed.pulse()
+        await asyncio.sleep(0)  # An idle checker takes it, before the next coin can drop it.
         await self._judge.note_delivery(collector.delivery)
 
     def _is_urgent(self) -> bool:

@@ -39,7 +39,7 @@ MOST_EVIDENCE = 10.0
 """The most that one round adds to a suspicion, so a name takes three rounds. A good round takes away half as much."""
 DOUBTED_AT = 3.0
 PASSED_AT = 4.0
-"""The evidence for a pass. A member that does a third of its work gets so much in fewer than 1 of 50 attempts."""
+"""The evidence for a pass. A member that does a third of its work rarely gets so much."""
 FADING = 0.8
 """The weight of a member's earlier checks in its miss rate, beside a new one."""
 NORMAL = NormalDist()

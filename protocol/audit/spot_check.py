@@ -17,15 +17,15 @@ from .findings import DOUBTED_AT, SPECIFIC, Count, Findings
 from .prober import Prober
 
 ROUTINE_ROWS = 12
-NEWCOMER_ROWS = 32
+NEWCOMER_ROWS = 40
 """That is usually enough for a pass."""
-DOUBTED_ROWS = 80
+DOUBTED_ROWS = 112
 """So many rows of a member that has not trained give nearly the most evidence of a round."""
 LARGE_CLAIM = 3
 """A member that claims more than the smallest does gets up to this multiple of those rows, since each says less."""
 CONTROLS = 40
-"""The fewest rows of others with which a member's rows are compared."""
-PROBES = (DOUBTED_ROWS + CONTROLS, 1024)
+"""The fewest rows of others with which a member's rows are compared. They are also at least as many as its own."""
+PROBES = (128, 1024)
 """The rows of a check, if a round leaves time for fewer and for more."""
 MAX_MEMBERS = 12
 """The most members in a check. The prober holds a part of each one's update."""
@@ -56,14 +56,15 @@ def rows_for(
 
     shuffled = [int(number) for number in random.permutation(list(claims))]
     best = min(shuffled, key=lambda number: findings[number].tallies[SPECIFIC].highest_rate)
-    left = min(max(budget, PROBES[0]), PROBES[1])
+    total = left = min(max(budget, PROBES[0]), PROBES[1])
     rows: dict[int, int] = {}
     for number in shuffled:
         if wanted(number) > ROUTINE_ROWS and left - CONTROLS >= NEWCOMER_ROWS and len(rows) < MAX_MEMBERS - 2:
-            rows[number] = min(wanted(number), units[number], left - CONTROLS)
+            rows[number] = min(wanted(number), units[number], left - CONTROLS, total // 2)
             left -= rows[number]
     if any(number in newcomers or findings[number].suspicion >= DOUBTED_AT for number in rows):
-        left = min(left, CONTROLS + ROUTINE_ROWS // 2)  # Their verdicts should not wait for routine work.
+        controls = max(CONTROLS, *rows.values())
+        left = min(left, controls + ROUTINE_ROWS // 2)  # Their verdicts should not wait for routine work.
     for number in best, *shuffled:
         if number not in rows and left >= ROUTINE_ROWS and len(rows) < MAX_MEMBERS:
             rows[number] = min(ROUTINE_ROWS, units[number])
@@ -78,10 +79,11 @@ async def spot_check(
     drawn = {number: await prober.draw(claims[number], count, random) for number, count in rows.items()}
     units = [unit for own in drawn.values() for unit in own]
     owners = [number for number, own in drawn.items() for _ in own]
-    lacking = CONTROLS - (len(units) - max(map(len, drawn.values())))
+    most = max(map(len, drawn.values()))
+    lacking = max(CONTROLS, most) - (len(units) - most)
     if lacking > 0:  # The units after the stated ones resemble those even in sorted data.
         end = max(span.start + span.count for number in rows for span in claims[number])
-        spare = await prober.draw([Span(end, 4 * CONTROLS)], lacking, random)
+        spare = await prober.draw([Span(end, 4 * lacking)], lacking, random)
         units += spare
         owners += [-1] * len(spare)
     updates = [partial(sent.values, number) for number in rows]
@@ -100,4 +102,5 @@ def counts_of(claimed: Floats, controls: Floats) -> tuple[Count, Count]:
     general = Count(int((claimed <= 0).sum()), len(claimed))
     if len(controls) < CONTROLS / 2:
         return Count(0, 0), general
+    claimed = claimed[: len(controls)]  # The error of the median would otherwise outweigh that of the count.
     return Count(int((claimed <= np.median(controls)).sum()), len(claimed)), general

@@ -1,39 +1,26 @@
-"""When an auditor may audit."""
+"""How likely an auditor is to check a commit."""
 
-from collections import Counter
-from itertools import pairwise
-
-import numpy as np
 import pytest
 
-from atoll.protocol.audit.allowance import SHARE, Allowance
-from atoll.protocol.wire.messages import Span
-
-from .commits import MANIFEST, body, member
-
-ROUNDS = 2000
-MEMBERS = 8
+from atoll.protocol.audit.allowance import EVIDENCE_SHARE, SAVINGS, TOKEN_SHARE, Allowance
 
 
-def audited_rounds(cost):
-    """Return the rounds that are audited if each audit takes the tokens of ``cost`` members."""
-    commit = body(*(member(f"p{number}", Span(10 * number, 10)) for number in range(MEMBERS)))
-    allowance = Allowance(np.random.default_rng(0))
-    rounds = []
-    for number in range(ROUNDS):
-        allowance.earn(MANIFEST, commit)
-        if allowance.allows_audit:
-            allowance.spend(cost * commit.seal.members[0].weight)
-            rounds.append(number)
-    return rounds
+def test_routine_checks_keep_to_the_auditors_time_and_to_their_share_of_the_rows():
+    assert Allowance(seconds=400, probes=100).chance(100, 1e6, is_urgent=False) == 1 / 4
+    few_rows = Allowance(seconds=1, probes=100)
+    assert few_rows.chance(100, 200, is_urgent=False) * 100 == pytest.approx(TOKEN_SHARE * 200)
+    assert few_rows.chance(100, 200, is_urgent=True) == 1
 
 
-@pytest.mark.parametrize("cost", [1, 4])
-def test_audits_keep_to_their_share(cost):
-    assert cost * len(audited_rounds(cost)) == pytest.approx(SHARE * MEMBERS * ROUNDS, rel=0.05)
-
-
-def test_no_round_after_an_audit_is_safe():
-    gaps = Counter(later - earlier for earlier, later in pairwise(audited_rounds(1)))
-    assert set(gaps) >= set(range(1, 13))
-    assert max(gaps.values()) < gaps.total() / 4
+def test_a_member_that_stays_in_doubt_cannot_raise_the_others_traffic_for_long():
+    allowance = Allowance()
+    allowance.note_fetch(1.0, is_urgent=False)
+    fetched = 0.0
+    for _ in range(10_000):
+        allowance.note_commit()
+        chance = allowance.chance(100, 1e6, is_urgent=True)
+        assert chance >= EVIDENCE_SHARE, "no round is safe"
+        fetched += chance
+        if chance == 1:
+            allowance.note_fetch(1.0, is_urgent=True)
+    assert SAVINGS + 10_000 * EVIDENCE_SHARE < fetched < 10_000 * 0.2
