@@ -109,7 +109,7 @@ def observe(
     address: AddressArgument,
     state: StateOption = None,
     device: DeviceOption = "auto",
-    threads: ThreadsOption = 1,
+    threads: ThreadsOption = 0,
     data: DataOption = None,
     listen: ListenOption = None,
     seed: SeedOption = None,

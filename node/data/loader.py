@@ -18,12 +18,23 @@ from atoll.protocol.base.errors import DataError
 from . import load
 from .cache import ShardCache, disk_errors
 from .index import Index
+from .mixture import Mixture
 from .pinning import open_index, recipe_of
 from .rehearsal import Rehearsal
 from .samples import ArraySamples, Samples, bos_of
 from .shards import ShardSamples, ShardTokenizer, schedule_of
 from .tokens.packing import Encoder
 from .tokens.tokenizer import Tokenizer, load_tokenizer
+
+
+def epoch_tokens(samples: Samples) -> int:
+    """Return the tokens after which the first source repeats, or 0 if that is unknown."""
+    if isinstance(samples, ArraySamples):
+        return len(samples.train)
+    if not isinstance(samples, ShardSamples):
+        return 0
+    schedule = samples.schedule
+    return schedule.epoch().tokens if isinstance(schedule, Mixture) else schedule.units * schedule.context
 
 
 def open_samples(data: DataConfig, model: ModelSpec, cache: Path | None = None, *, is_fed: bool = False) -> Samples:

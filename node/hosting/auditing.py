@@ -6,7 +6,7 @@ import contextlib
 from dataclasses import dataclass, replace
 
 from atoll.node.islands.device_survey import may_have_gpu, survey_devices
-from atoll.node.planning.audits import NAME_A_NODE, UNAUDITED_STRANGERS, Observer, cannot_be_audited, cpu_with
+from atoll.node.planning.audits import NAME_A_NODE, UNAUDITED_STRANGERS, Observer, cannot_be_audited
 from atoll.node.planning.machines import GPUS, Gpu, find_gpu
 from atoll.protocol.base.errors import ResourceError, UsageError
 from atoll.protocol.base.host_limits import available_memory, cores
@@ -23,7 +23,7 @@ def observer_here(options: ServerOptions, observer_memory: int) -> Observer:
     """Return what this machine can give to audits, if the server with its observer takes so many bytes of RAM."""
     if options.observer is False:
         return Observer(obstacle="--no-observer was given")
-    return Observer(_device(options), available_memory() - observer_memory)
+    return Observer(_device(options), available_memory() - observer_memory, threads=options.threads or 0, cores=cores())
 
 
 def _device(options: ServerOptions) -> Gpu:
@@ -34,7 +34,7 @@ def _device(options: ServerOptions) -> Gpu:
         with contextlib.suppress(ResourceError):  # The observer reports a broken driver.
             cards = survey_devices().usable(name)
     if not cards:
-        return cpu_with(min(options.threads or 1, cores()))
+        return GPUS["cpu"]
     known = GPUS[UNLISTED_GPU]
     with contextlib.suppress(UsageError):
         known = find_gpu(cards[0].name, "--device")

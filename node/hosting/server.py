@@ -32,6 +32,7 @@ from atoll.protocol.base.child_process import (
 )
 from atoll.protocol.base.disk import temporary_folder
 from atoll.protocol.base.errors import AtollError, ResourceError
+from atoll.protocol.base.process_limits import lower_priority
 from atoll.protocol.phases.log import FILE, FOLDER, PhaseLog
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.signed_manifest import load_signed
@@ -57,6 +58,8 @@ TICKET_TIMEOUT = 20.0
 LOOK_EVERY = 2.0
 PLAN_WITHIN = 300.0
 """The seconds after which a planner that has not finished is stopped."""
+OBSERVER_NICENESS = 5
+"""Audits can use every core, and must not delay the server's averaging."""
 LAST_LINES_WITHIN = 1.0
 """Seconds for the rest of an observer's output. A child that has outlived it may keep the pipe open."""
 HALTS = "pause", "stop"
@@ -177,7 +180,7 @@ async def _observe_once(server: Server, address: RunAddress) -> str | None:
         file = server.folder.write(f"{OBSERVER_FOLDER}/address", f"{text}\n", is_secret=True)
         earlier = last_event(file.parent / EVENT_FILE, ["exit"])
         words = ["observe", f"@{file}", f"--state={file.parent}", "--log=json", *(server.observer or ())]
-        async with _running(server, words, subprocess.PIPE, subprocess.STDOUT) as process:
+        async with _running(server, words, subprocess.PIPE, subprocess.STDOUT, niceness=OBSERVER_NICENESS) as process:
             assert process.stdout is not None
             showing = asyncio.create_task(show_observer(process.stdout))
             try:
@@ -330,9 +333,20 @@ def _written(file: Path) -> int:
 
 @contextlib.asynccontextmanager
 async def _running(
-    server: Server, words: Sequence[str], output: int, errors: int | None = None, module: str = "atoll"
+    server: Server,
+    words: Sequence[str],
+    output: int,
+    errors: int | None = None,
+    module: str = "atoll",
+    niceness: int = 0,
 ) -> AsyncIterator[asyncio.subprocess.Process]:
     """Run an atoll command during the block. It has a session of its own, so that only this process gets Ctrl-C."""
+
+    def prepare() -> None:
+        die_with_parent()
+        if niceness:
+            lower_priority(niceness)
+
     try:
         process = await asyncio.create_subprocess_exec(
             *command(module, *words),
@@ -342,7 +356,7 @@ async def _running(
             env=server.environment,
             pass_fds=inherited_descriptors(),
             start_new_session=True,
-            preexec_fn=die_with_parent,
+            preexec_fn=prepare,
         )
     except OSError as error:
         raise ResourceError(f"`atoll {words[0]}` could not be started: {error.strerror or error}") from None

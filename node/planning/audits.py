@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
 from atoll.node.data.index import SHARD_BYTES
@@ -21,11 +21,9 @@ from .network import bytes_per_parameter
 from .prediction import Prediction
 from .units import duration
 
-THREAD_TFLOPS = 0.1
-"""The peak speed of one CPU thread."""
-REACHED_ON_CPU = 0.45
-"""The share of that which a spot check reaches, as measured by ``python -m bench.probes time``."""
-SECONDS_PER_PRODUCT = 2e-9
+THREAD_SPEED = 7.5e10
+"""The operations per second of one CPU thread in a spot check, as measured by ``python -m bench.probes time``."""
+SECONDS_PER_PRODUCT = 1e-9
 """The time for one value of one update in a probe. The host multiplies them, and its memory limits that."""
 NAME_A_NODE = "`atoll run audit` can name a node"
 UNAUDITED_STRANGERS = (
@@ -34,23 +32,28 @@ UNAUDITED_STRANGERS = (
 )
 
 
-def cpu_with(threads: int) -> Gpu:
-    return replace(GPUS["cpu"], tflops=threads * THREAD_TFLOPS)
-
-
 @dataclass(frozen=True)
 class Observer:
     """What the server's observer can give to audits. The default is what ``atoll plan`` assumes.
 
     Args:
         device: Where it would run the model.
+        threads: The value of ``--threads``, or 0.
+        cores: Those of its CPU.
         ram: The bytes that the server has to spare beside the observer.
         obstacle: Why it cannot audit any model, or an empty string.
     """
 
-    device: Gpu = cpu_with(1)  # noqa: RUF009 - it is frozen
+    device: Gpu = GPUS["cpu"]
     ram: float = math.inf
     obstacle: str = ""
+    threads: int = 0
+    cores: int = 2
+
+    def operations_per_second(self, size: CheckSize) -> float:
+        if self.device.name != "cpu":
+            return 1e12 * self.device.tflops * MFU
+        return THREAD_SPEED * min(self.threads or size.threads, self.cores)
 
 
 @dataclass(frozen=True)
@@ -138,11 +141,11 @@ def plan_audits(found: Prediction, given: RunSettings, observer: Observer, is_wa
     if obstacle:
         return AuditPlan(reason=cannot_be_audited(obstacle), is_possible=False)
     if is_named:
-        return AuditPlan("named", _cost(found, cpu_with(1), is_on_server=False))
+        return AuditPlan("named", _cost(found, Observer(threads=1), is_on_server=False))
 
     if is_wanted and observer.obstacle:
         raise UsageError(f"--audit needs the server's observer, but {observer.obstacle}")
-    cost = _cost(found, observer.device, is_on_server=True)
+    cost = _cost(found, observer, is_on_server=True)
     if is_wanted:
         return AuditPlan("observer", cost)
     is_steerable = given.values.get("access.steerable", True)
@@ -187,13 +190,13 @@ def _size(found: Prediction) -> CheckSize:
     return CheckSize(found.job.shape, found.members, found.settings.fragments, contribution)
 
 
-def _cost(found: Prediction, device: Gpu, *, is_on_server: bool) -> AuditCost:
+def _cost(found: Prediction, auditor: Observer, *, is_on_server: bool) -> AuditCost:
     job = found.job
     size = _size(found)
     fragments = found.settings.fragments
-    is_cpu = device.name == "cpu"
+    device = auditor.device
     members = min(found.members, MAX_MEMBERS)
-    speed = 1e12 * device.tflops * (REACHED_ON_CPU if is_cpu else MFU)
+    speed = auditor.operations_per_second(size)
     probe_seconds = size.operations(job.fill * job.shape.context) / speed + SECONDS_PER_PRODUCT * members * size.values
 
     budget = max(found.cycle / probe_seconds, PROBES[0])
@@ -208,5 +211,5 @@ def _cost(found: Prediction, device: Gpu, *, is_on_server: bool) -> AuditCost:
     data = min(probes / ROUTINE_ROWS * max(job.data.file, SHARD_BYTES), job.data.size)
     if job.data.is_kept:
         data = min(data, job.data.size / max(found.actual_rounds / every, 1))
-    ram = size.ram_on_cpu(has_model=is_on_server) if is_cpu else size.ram
+    ram = size.ram_on_cpu(has_model=is_on_server) if device.name == "cpu" else size.ram
     return AuditCost(every, allowance.seconds, device.name, ram, size.evidence, round(data), newcomer_seconds)

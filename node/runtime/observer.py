@@ -14,10 +14,7 @@ from atoll.monitoring.curves import METRIC
 from atoll.monitoring.results.drift import DRIFT
 from atoll.monitoring.results.epochs import write_epoch
 from atoll.node.data.cache import FOLDER as DATA_FOLDER
-from atoll.node.data.loader import open_samples
-from atoll.node.data.mixture import Mixture
-from atoll.node.data.samples import ArraySamples, Samples
-from atoll.node.data.shards import ShardSamples
+from atoll.node.data.loader import epoch_tokens, open_samples
 from atoll.node.models.catalog import spec_of
 from atoll.protocol.archive.results import VALIDATION
 from atoll.protocol.base.errors import AtollError, Lack, UsageError
@@ -28,7 +25,7 @@ from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.address import RunAddress
 
 from .auditing.duty import AuditDuty
-from .auditing.equipment import ObserverEquipment
+from .auditing.equipment import ObserverEquipment, default_threads
 from .cadence import Cadence
 from .checks.preflight import prepare
 from .duties.divergence import divergence_detector
@@ -297,21 +294,12 @@ async def _ends(task: asyncio.Task[None]) -> None:
     await asyncio.shield(task)
 
 
-def _epoch_tokens(samples: Samples) -> int:
-    if isinstance(samples, ArraySamples):
-        return len(samples.train)
-    if not isinstance(samples, ShardSamples):
-        return 0
-    schedule = samples.schedule
-    return schedule.epoch().tokens if isinstance(schedule, Mixture) else schedule.units * schedule.context
-
-
 def _evaluator(session: Session, options: ObserverOptions) -> Any:
     import torch
 
     from atoll.node.training.evaluate import Evaluator
 
-    torch.set_num_threads(max(options.threads, 1))
+    torch.set_num_threads(options.threads or default_threads(session))
     samples = open_samples(session.data, spec_of(session.model), session.folder / DATA_FOLDER, is_fed=True)
-    write_epoch(session.folder, session.manifest, _epoch_tokens(samples) if session.data.source != "private" else 0)
+    write_epoch(session.folder, session.manifest, epoch_tokens(samples) if session.data.source != "private" else 0)
     return Evaluator(session.model, session.data, options.device, samples=samples, max_tokens=options.max_tokens)

@@ -126,7 +126,8 @@ class ObserverOptions:
     address: str
     state: Path | None = None
     device: str = "auto"
-    threads: int = 1
+    threads: int = 0
+    """The CPU threads. 0 means one, or several for the audits of a large model."""
     data: Path | Sequence[Path] | None = None
     listen: tuple[str, ...] = ALL_INTERFACES
     seed: int | None = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 from atoll.protocol.audit.collection import compared_values
@@ -12,6 +13,10 @@ from atoll.protocol.rules.manifest import Manifest
 from .device import Precision, Settings, activation_bytes, device_memory
 from .host import CPU_PRETRAINED, CPU_TRAINER
 from .shape import ModelShape
+
+THREAD_OPERATIONS = 2e11
+"""A row of so many operations takes one CPU thread about three seconds. Smaller ones gain little from more threads."""
+MAX_THREADS = 8
 
 
 @dataclass(frozen=True)
@@ -42,6 +47,11 @@ class CheckSize:
         whitened = 2 * min(self.members, MAX_MEMBERS)
         moments_and_gradient = 28
         return collected + (whitened + moments_and_gradient) * self.values
+
+    @property
+    def threads(self) -> int:
+        """The CPU threads that it uses by default, if the machine has them."""
+        return min(math.ceil(self.operations(self.shape.context) / THREAD_OPERATIONS), MAX_THREADS)
 
     def pass_bytes(self, precision: Precision = "float32") -> int:
         """Return the bytes on the device for the gradient of one row."""

@@ -27,10 +27,12 @@ CHANCE = 0.5
 """How often a row is missed if its member has not trained on it."""
 LOWEST_RATE = 0.15
 """Honest work may always have this share of its rows missed, however well the other members do."""
+SIGNAL = 0.003
+"""An honest row's z² is at least about this many times the compared values for each claimed row."""
 HIGHEST_RATE = 0.35
 """A test says nothing if honest work would be missed more often."""
 CLEAR_RATE = 0.25
-"""Up to this rate, only the specific test can pass a member."""
+"""If the specific test misses at most this share of some member's rows, the general one passes nobody."""
 ENOUGH = 2 / 3
 """A member that does this share of its claimed work is not named, and keeps all its credit."""
 NAMED_AT = 21.0
@@ -153,9 +155,9 @@ class Findings(msgspec.Struct, array_like=True):
         tally.variance += (tokens * CHANCE / (CHANCE - honest_rate)) ** 2 / count.probes
         return evidence
 
-    def try_to_pass(self, count: Count) -> bool:
-        """Add a check to the evidence for a pass, and return whether that is now enough. Others play no part in it."""
-        self.proof = max(self.proof + count.evidence(LOWEST_RATE, rate_of(1 / 3, LOWEST_RATE)), 0.0)
+    def try_to_pass(self, count: Count, honest_rate: float) -> bool:
+        """Add a check to the evidence for a pass, and return whether that is now enough."""
+        self.proof = max(self.proof + count.evidence(honest_rate, rate_of(1 / 3, honest_rate)), 0.0)
         if self.proof < PASSED_AT or self.suspicion >= DOUBTED_AT or self.is_short:
             return False
         self.proof = 0.0
@@ -166,11 +168,13 @@ def honest_rate_of(member: Findings, test: int, checked: Iterable[Findings]) -> 
     """Return how often a test may miss the rows of an honest member: as often as those of the best checked member.
 
     That depends on the model, the data and the stage of training. If even the best member's rows are hardly found,
-    the test accuses nobody. A member with a larger load than the best is allowed more misses.
+    the test accuses nobody. A member with a larger load than the best is allowed more misses. Others can never bring
+    the result below what the member's own load lets the auditor expect.
     """
 
     def expected(best: Findings) -> float:
         signal = -NORMAL.inv_cdf(min(best.tallies[test].highest_rate, CHANCE))
         return NORMAL.cdf(-signal * min(math.sqrt(best.load / member.load), 1.0))
 
-    return max(min(map(expected, checked)), LOWEST_RATE)
+    by_load = NORMAL.cdf(-math.sqrt(SIGNAL / member.load)) if test == SPECIFIC else 0.0
+    return max(min(map(expected, checked)), by_load, LOWEST_RATE)

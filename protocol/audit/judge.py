@@ -17,6 +17,8 @@ from .findings import (
     CLEAR_RATE,
     DOUBTED_AT,
     GENERAL,
+    HIGHEST_RATE,
+    LOWEST_RATE,
     MOST_EVIDENCE,
     NAMED_AT,
     SPECIFIC,
@@ -127,13 +129,16 @@ class Judge:
         checked = [self.findings_of(member.peer, manifest) for member in examined]
         for member, findings in zip(examined, checked, strict=True):
             findings.note_counts(member.counts, member.load)
+        is_clear = any(honest_rate_of(findings, SPECIFIC, checked) <= CLEAR_RATE for findings in checked)
+        deciding = SPECIFIC if is_clear else GENERAL
         changed = []
         outcomes = []
         for member, findings in zip(examined, checked, strict=True):
             if member.peer == self._transport.peer_id or self.is_named(member.peer):
                 continue
             rates = [honest_rate_of(findings, test, checked) for test in TESTS]
-            outcome, score = self._weigh(manifest, outer_step, member, findings, rates)
+            findings.phase = manifest.phase
+            outcome, score = _weigh(findings, member, outer_step, rates, deciding)
             outcomes.append(outcome)
             record = self._next_record(member, findings, outer_step, has_passed=outcome == "passed")
             if record != self._record_of(member.peer):
@@ -166,26 +171,6 @@ class Judge:
         )
         await self._keeper.publish([*changed, activity])
         await self._save()
-
-    def _weigh(
-        self, manifest: Manifest, outer_step: int, member: Examined, findings: Findings, rates: Sequence[float]
-    ) -> tuple[str, float]:
-        """Add a check to a member's findings, and return its outcome and the share of the work that it has found."""
-        # A check stands for all work since the last one. Otherwise a cheat could train only while it is watched.
-        tokens = max(member.credited - findings.tokens, member.counted)
-        findings.tokens = member.credited
-        findings.phase = manifest.phase
-        evidence = [findings.weigh(test, member.counts[test], rates[test], tokens) for test in TESTS]
-        test = SPECIFIC if rates[SPECIFIC] <= CLEAR_RATE else GENERAL
-        has_passed = findings.try_to_pass(member.counts[test])
-        if max(evidence) > 0:
-            test = evidence.index(max(evidence))
-        score = min(max(member.counts[test].share(rates[test]), 0.0), 1.0)
-        if max(evidence) > 0:
-            _note_failure(findings, FailedAudit(manifest.phase, outer_step, "replay", score, 1.0))
-        if max(evidence) >= DOUBTED_AT or findings.suspicion >= NAMED_AT:
-            return "failed", score
-        return "passed" if has_passed else "skipped", score
 
     def _next_record(self, member: Examined, findings: Findings, outer_step: int, *, has_passed: bool) -> TrackRecord:
         record = in_full(self._record_of(member.peer))
@@ -221,6 +206,25 @@ class Judge:
 
     async def _save(self) -> None:
         await self._keeper.write(FILE, lambda: encode(self._findings))
+
+
+def _weigh(
+    findings: Findings, member: Examined, outer_step: int, rates: Sequence[float], deciding: int
+) -> tuple[str, float]:
+    """Add a check to a member's findings, and return its outcome and the share of the work that it has found."""
+    # A check stands for all work since the last one. Otherwise a cheat could train only while it is watched.
+    tokens = max(member.credited - findings.tokens, member.counted)
+    findings.tokens = member.credited
+    evidence = [findings.weigh(test, member.counts[test], rates[test], tokens) for test in TESTS]
+    passing_rate = min(rates[SPECIFIC], HIGHEST_RATE) if deciding == SPECIFIC else LOWEST_RATE
+    has_passed = findings.try_to_pass(member.counts[deciding], passing_rate)
+    test = evidence.index(max(evidence)) if max(evidence) > 0 else deciding
+    score = min(max(member.counts[test].share(rates[test]), 0.0), 1.0)
+    if max(evidence) > 0:
+        _note_failure(findings, FailedAudit(findings.phase, outer_step, "replay", score, 1.0))
+    if max(evidence) >= DOUBTED_AT or findings.suspicion >= NAMED_AT:
+        return "failed", score
+    return "passed" if has_passed else "skipped", score
 
 
 def _note_failure(findings: Findings, failure: FailedAudit) -> None:

@@ -21,6 +21,9 @@ class Prober(Protocol):
     async def matrices(self) -> Sequence[slice]:
         """Return where the weight matrices lie in the flat vector. Embeddings are too cheap to imitate."""
 
+    async def epoch_units(self) -> int:
+        """Return the sample units after which the data repeats."""
+
     async def draw(self, spans: Sequence[Span], count: int, random: np.random.Generator) -> list[int]:
         """Return up to ``count`` different sample units of ``spans``. Each unit is equally likely to be among them."""
 

@@ -27,6 +27,8 @@ CONTROLS = 40
 """The fewest rows of others with which a member's rows are compared. They are also at least as many as its own."""
 PROBES = (128, 1024)
 """The rows of a check, if a round leaves time for fewer and for more."""
+FEW_ROUNDS = 8
+"""If an epoch has fewer rounds, members train on the same rows too often for the specific test."""
 MAX_MEMBERS = 12
 """The most members in a check. The prober holds a part of each one's update."""
 
@@ -81,7 +83,8 @@ async def spot_check(
     owners = [number for number, own in drawn.items() for _ in own]
     most = max(map(len, drawn.values()))
     lacking = max(CONTROLS, most) - (len(units) - most)
-    if lacking > 0:  # The units after the stated ones resemble those even in sorted data.
+    has_controls = await prober.epoch_units() >= FEW_ROUNDS * sum(map(units_in, claims.values()))
+    if has_controls and lacking > 0:  # The units after the stated ones resemble those even in sorted data.
         end = max(span.start + span.count for number in rows for span in claims[number])
         spare = await prober.draw([Span(end, 4 * lacking)], lacking, random)
         units += spare
@@ -91,7 +94,8 @@ async def spot_check(
     counts = {}
     for number, own_scores in zip(rows, scores, strict=True):
         is_control = [not any(0 <= unit - span.start < span.count for span in claims[number]) for unit in units]
-        counts[number] = counts_of(own_scores[np.array(owners) == number], own_scores[is_control])
+        controls = own_scores[is_control] if has_controls else own_scores[:0]
+        counts[number] = counts_of(own_scores[np.array(owners) == number], controls)
     return counts, len(units)
 
 

@@ -40,6 +40,9 @@ class ArithmeticProber:
     async def matrices(self):
         return [slice(first, first + self.parameters // 4) for first in range(0, self.parameters, self.parameters // 4)]
 
+    async def epoch_units(self):
+        return 2**53
+
     async def draw(self, spans, count, random):
         return draw_units(None, spans, count, random)
 

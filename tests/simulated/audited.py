@@ -45,7 +45,7 @@ class TimedProber:
     """Makes a prober take virtual time, and counts its rows."""
 
     def __init__(self, prober, probe_time):
-        self.matrices, self.draw = prober.matrices, prober.draw
+        self.matrices, self.draw, self.epoch_units = prober.matrices, prober.draw, prober.epoch_units
         self._prober, self._probe_time = prober, probe_time
         self.units = 0
 

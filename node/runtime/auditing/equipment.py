@@ -18,7 +18,7 @@ from atoll.node.models.config import DataConfig
 from atoll.node.models.spec import ModelSpec
 from atoll.node.sizing.audit import check_size
 from atoll.protocol.base.errors import DataError, ResourceError
-from atoll.protocol.base.host_limits import available_memory
+from atoll.protocol.base.host_limits import available_memory, cores
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.rules.manifest import Manifest
@@ -75,7 +75,7 @@ class Equipment(ABC):
         from atoll.node.training.device import choose_device
         from atoll.node.training.held_model import HeldModel
 
-        torch.set_num_threads(self._threads)
+        torch.set_num_threads(self._threads or default_threads(self._session))
         return HeldModel(spec, choose_device(self._device))
 
     def _shared_model(self) -> HeldModel | None:
@@ -90,7 +90,7 @@ class ObserverEquipment(Equipment):
     """Uses the model of an observer's evaluator, if there is one."""
 
     def __init__(self, session: Session, options: ObserverOptions, evaluator: Callable[[], Evaluator | None]) -> None:
-        super().__init__(session, DataKeeper(), options.device, max(options.threads, 1))
+        super().__init__(session, DataKeeper(), options.device, options.threads)
         self._options = options
         self._evaluator = evaluator
 
@@ -122,6 +122,13 @@ class NodeEquipment(Equipment):
     async def _open(self) -> DataConfig:
         assert self._data.opened is not None
         return self._data.opened
+
+
+def default_threads(session: Session) -> int:
+    """Return the CPU threads of an observer that was given no number. This blocks."""
+    if session.manifest.audit.auditor != session.signer.peer_id:
+        return 1
+    return min(check_size(session.manifest).threads, cores())
 
 
 def require_room(manifest: Manifest, *, has_model: bool) -> None:

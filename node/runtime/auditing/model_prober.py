@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from atoll.node.data.loader import epoch_tokens
 from atoll.node.data.samples import Batch, Samples
 from atoll.node.models.spec import ModelSpec
 from atoll.protocol.audit.prober import Update
@@ -61,6 +62,10 @@ class ModelProber:
     async def matrices(self) -> Sequence[slice]:
         places: list[slice] = await self._run(partial(matrices_of, await self._means.spec()))
         return places
+
+    async def epoch_units(self) -> int:
+        samples, _ = await self._means.data()
+        return epoch_tokens(samples) // (await self._means.spec()).config.context
 
     async def draw(self, spans: Sequence[Span], count: int, random: np.random.Generator) -> list[int]:
         samples, _ = await self._means.data()

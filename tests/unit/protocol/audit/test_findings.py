@@ -26,7 +26,7 @@ def check(findings, share, rows, random, tokens=100):
     """Add a check of a member that does a share of its work, and return whether it passes."""
     count = Count(int(random.binomial(rows, rate_of(share, RATE))), rows)
     findings.weigh(SPECIFIC, count, RATE, tokens)
-    return findings.try_to_pass(count)
+    return findings.try_to_pass(count, RATE)
 
 
 def checks_until_named(findings, share, rows, random):
@@ -111,6 +111,11 @@ def test_others_can_make_the_test_more_lenient_but_not_stricter_than_its_floor()
     rate = honest_rate_of(member, SPECIFIC, [member, seen(440, load=1e-4)])
     assert rate > HIGHEST_RATE
     assert member.weigh(SPECIFIC, Count(80, 80), rate, 100) == member.suspicion == 0
+
+
+def test_others_cannot_make_the_test_expect_more_than_a_members_load_allows():
+    member = seen(300, load=0.01)
+    assert honest_rate_of(member, SPECIFIC, [member, seen(0, load=0.01)]) == pytest.approx(0.29, abs=0.01)
 
 
 def test_a_member_with_more_rows_than_the_best_may_have_more_of_them_missed():
