@@ -265,7 +265,7 @@ def _failed_audits(facts: Facts) -> Judgement:
     for peer in told[:FAILURES_SHOWN]:
         outcome = "It was removed, and keeps" if peer in audits.removed else "It keeps"
         sentences.append(f"{_who(facts, peer)} {describe_failures(audits.records[peer])}.")
-        sentences.append(f"{outcome} only the credit up to its last passed audit.")
+        sentences.append(f"{outcome} only the credit for the work that the audits have found.")
     if len(told) > FAILURES_SHOWN:
         sentences.append(f"The page and atoll status list {len(told) - FAILURES_SHOWN} more.")
     if not view.run.is_steerable:

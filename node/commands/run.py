@@ -307,9 +307,9 @@ def audit(
 ) -> int:
     """Show or change who checks that the members train, and whether those that fail are removed.
 
-    The auditor repeats a member's round now and then, and compares. It can name any member, so choose a machine that
-    you trust. --off and --no-remove do not need the server's help. Without an option, the command shows the state,
-    which needs no key in an open run.
+    The auditor looks for a few of each member's samples in its update. It can name any member, so choose a machine
+    that you trust. --off and --no-remove do not need the server's help. Without an option, the command shows the
+    state, which needs no key in an open run.
 
     Examples:
 

@@ -47,7 +47,7 @@ def check_combinations(manifest: Settings) -> None:
 
 
 def check_audits(manifest: Settings) -> None:
-    """Check that an auditor can repeat the run's rounds, and that the owner can undo a removal."""
+    """Check that an auditor can check the run's rounds, and that the owner can undo a removal."""
     if manifest.access.admit == "earned":
         _check_earned_seats(manifest)
     if manifest.audit.auditor and manifest.audit_obstacle:

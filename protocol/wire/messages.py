@@ -68,7 +68,7 @@ class Span(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=T
 
 
 class Trained(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """A member's statement of the work in its contribution, from which an auditor can repeat it."""
+    """A member's statement of the work in its contribution, which an auditor can check."""
 
     steps: Natural
     spans: Annotated[tuple[Span, ...], msgspec.Meta(max_length=MAX_STATED_SPANS)]

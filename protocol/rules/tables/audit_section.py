@@ -1,4 +1,4 @@
-"""The ``[audit]`` table of a manifest: who repeats the members' rounds, and what follows (docs/spec/audits.md)."""
+"""The ``[audit]`` table of a manifest: who checks the members' work, and what follows (docs/spec/audits.md)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class AuditSection(Section):
     auditor: Annotated[str, Since(AUDIT_PROTOCOL)] = Field(
         default="",
         max_length=128,
-        description="peer id of the node or observer that repeats members' rounds; `atoll run audit` sets it",
+        description="peer id of the node or observer that checks the members' work; `atoll run audit` sets it",
     )
     remove: Annotated[bool, Since(AUDIT_PROTOCOL)] = Field(
         default=False, description="whether members that keep failing their audits are removed from the run"

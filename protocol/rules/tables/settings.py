@@ -151,7 +151,7 @@ class Settings(Section):
 
     @property
     def audit_obstacle(self) -> str:
-        """What keeps an auditor from repeating the rounds of this run, or an empty string."""
+        """What keeps an auditor from checking the rounds of this run, or an empty string."""
         if self.stages.count > 1:
             return "stages"
         if self.model.get("source") == "module":

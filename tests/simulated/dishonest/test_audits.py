@@ -6,8 +6,10 @@ import asyncio
 
 import pytest
 
-from atoll.protocol.audit import allowance, auditor
-from atoll.protocol.audit.replay import Replay, Verdict
+from atoll.protocol.audit import allowance, auditor, keeper
+from atoll.protocol.audit.book import AuditBook
+from atoll.protocol.audit.records import ShortRecord, TrackRecord
+from atoll.protocol.audit.spot_check import PROBES
 from atoll.protocol.averaging.evidence import Shelf
 from atoll.protocol.engine.training.island_control import IslandControl
 from atoll.protocol.wire.messages import Span, Trained
@@ -23,12 +25,12 @@ MEMBERS = [f"p{number}" for number in range(4)]
 
 @pytest.fixture
 def eager(monkeypatch):
-    monkeypatch.setattr(allowance, "SHARE", 1.0)
+    monkeypatch.setattr(allowance.Allowance, "chance", lambda *_, is_urgent: 1.0)
 
 
 def swarm_of(conducts=None, *, auditor="auditor", remove=True, toy=None, **options):
     toy = toy or ArithmeticToy()
-    options = {"steps": dict.fromkeys(MEMBERS, STEP), "auditor_speed": 100.0, "checked_means": 5} | options
+    options = {"steps": dict.fromkeys(MEMBERS, STEP), "probe_time": STEP / 20, "checked_means": 5} | options
     swarm = AuditedSwarm(audited(toy.manifest, auditor, remove=remove), toy=toy, conducts=conducts or {}, **options)
     for name in dict.fromkeys([*MEMBERS, auditor]):
         swarm.add(name, trains=name in MEMBERS)
@@ -46,6 +48,11 @@ async def rounds(swarm, count):
     await swarm.until(lambda: swarm.best.outer_step >= goal, 600)
 
 
+def credit_of(swarm, name):
+    tokens = swarm.tokens(swarm.best.id)[peer_id(name)]
+    return swarm.records()[name].credited(tokens) / tokens
+
+
 def members_now(swarm):
     return {swarm.name_of(member.peer) for member in swarm.commits[swarm.best.id].body.seal.members}
 
@@ -53,7 +60,7 @@ def members_now(swarm):
 @pytest.mark.parametrize(
     "conduct", ["noise", "noise, 8 times the tokens", "last average", pytest.param("near-copy", marks=pytest.mark.long)]
 )
-def test_a_cheat_is_named_and_removed_after_three_audits_and_the_others_go_on(eager, conduct):
+def test_a_cheat_is_named_and_removed_and_the_others_go_on(conduct):
     swarm = swarm_of({"p0": conduct})
 
     async def main():
@@ -61,11 +68,12 @@ def test_a_cheat_is_named_and_removed_after_three_audits_and_the_others_go_on(ea
         await rounds(swarm, 3)
 
     play(swarm, main())
-    assert swarm.verdicts("p0") == ["failed"] * 3
+    assert "passed" not in swarm.verdicts("p0")
+    assert 3 <= len(swarm.verdicts("p0")) <= 12
     assert swarm.failing() == {"p0"}
     assert members_now(swarm) == {"p1", "p2", "p3"}
     assert "GPU" in str(swarm.removals["p0"])
-    assert swarm.records()["p0"].credited(swarm.tokens(swarm.best.id)[peer_id("p0")]) == 0
+    assert credit_of(swarm, "p0") < 0.25
 
 
 def test_a_removed_member_that_does_not_leave_is_shut_out(eager):
@@ -96,7 +104,7 @@ def test_without_the_permission_a_cheat_is_only_named_and_a_node_can_audit(eager
     assert not any(record.withheld for record in swarm.records().values())
 
 
-def test_a_member_that_states_the_samples_of_another_is_named_without_a_replay(monkeypatch):
+def test_a_member_that_states_the_samples_of_another_is_named_without_a_probe(monkeypatch):
     statement = IslandControl._statement
 
     def stolen(control, snapshot, fragment):
@@ -112,35 +120,57 @@ def test_a_member_that_states_the_samples_of_another_is_named_without_a_replay(m
     assert swarm.failing() == {"p0"}
 
 
-@pytest.mark.parametrize("evasion", ["no verdict", "no evidence", "an error"])
-def test_a_member_that_fails_once_and_then_evades_does_not_end_the_audits_of_the_others(monkeypatch, evasion):
-    swarm = swarm_of()
-    evader = []
-
-    def peer_of(number):
-        return swarm.auditors["auditor"]._rounds[-1].body.seal.peers[number]
-
-    async def judge(replay, trainer, calibration, *, is_decisive):
-        replay.units = 80
-        if not evader:
-            evader.append(peer_of(replay._member))
-            return Verdict("failed")
-        if peer_of(replay._member) not in evader:
-            return Verdict("passed")
-        if evasion == "an error":
-            raise ValueError("an input that nobody has thought of")
-        return Verdict("skipped")
-
-    monkeypatch.setattr(Replay, "judge", judge)
+def test_an_error_in_a_check_does_not_end_the_audits(monkeypatch):
     monkeypatch.setattr(auditor, "RETRY", (0.1, 0.1))
-    if evasion == "no evidence":
-        monkeypatch.setattr(auditor, "can_judge", lambda number, start: peer_of(number) not in evader)
-        monkeypatch.setattr(allowance, "MOST_ROUNDS", 0.01)  # A failure then pays for only one more audit.
+    swarm = swarm_of({"p0": "noise"})
+    match = swarm.prober.match
 
-    def have_others_passed():
-        return [audit["outcome"] for audit in swarm.audits].count("passed") >= 2
+    async def fail_once(*arguments):
+        swarm.prober.match = match
+        raise ValueError("an input that nobody has thought of")
 
-    play(swarm, swarm.until(have_others_passed, 60))
+    swarm.prober.match = fail_once
+    play(swarm, swarm.until(swarm.failing, 600))
+    assert [fields["message"][-10:] for _, _, event, fields in swarm.events if event == "warning"] == ["thought of"]
+
+
+def test_the_evidence_survives_restarts_of_the_auditor(eager):
+    swarm = swarm_of({"p0": "noise"})
+
+    async def main():
+        for _ in range(12):  # No single check is enough for a name.
+            before = len(swarm.verdicts("p0"))
+            await swarm.until(lambda before=before: len(swarm.verdicts("p0")) > before, 600)
+            await asyncio.sleep(0.5)
+            if swarm.keepers["auditor"].records().get(peer_id("p0"), TrackRecord("")).is_named:
+                return
+            swarm.crash("auditor")
+            swarm.hosts["auditor"].restart()
+            swarm.start("auditor", trains=False)
+        pytest.fail("the auditor has forgotten what it had found")
+
+    play(swarm, main())
+
+
+def test_a_cheat_that_leaves_before_it_is_named_loses_its_credit_and_old_peers_still_get_records(monkeypatch):
+    swarm = swarm_of({"p0": "noise"})
+
+    def served(protocol):
+        monkeypatch.setattr(keeper, "PROTOCOL", protocol)
+        member = swarm.keepers["p1"]
+        member.book = AuditBook()
+        return member.refresh()
+
+    async def main():
+        await swarm.until(lambda: isinstance(swarm.records().get("p0"), ShortRecord), 600)
+        swarm.crash("p0")
+        await rounds(swarm, 6)
+        assert swarm.keepers["p1"].records()[peer_id("p0")] == swarm.records()["p0"]
+        await served(keeper.OLD_PROTOCOL)
+        assert set(swarm.keepers["p1"].records()) == set(map(peer_id, MEMBERS[1:]))
+
+    play(swarm, main())
+    assert credit_of(swarm, "p0") < 0.25
 
 
 def test_withheld_evidence_costs_its_reducer_the_partition_for_a_while_and_no_member_anything(eager):
@@ -174,7 +204,7 @@ def test_withheld_evidence_costs_its_reducer_the_partition_for_a_while_and_no_me
         await swarm.until(lambda: not swarm.records()["p0"].withheld, 150)
 
     play(swarm, main())
-    assert {audit["outcome"] for audit in swarm.audits} == {"passed"}
+    assert "failed" not in {audit["outcome"] for audit in swarm.audits}
 
 
 def test_honest_members_pass_through_restarts_and_splits_and_a_run_outlasts_its_auditor(eager):
@@ -191,7 +221,7 @@ def test_honest_members_pass_through_restarts_and_splits_and_a_run_outlasts_its_
         swarm.hosts["auditor"].restart()
         swarm.start("auditor", trains=False)
         before = len(swarm.audits)
-        await swarm.until(lambda: len(swarm.audits) >= before + 6, 600)
+        await swarm.until(lambda: len(swarm.audits) >= before + 24, 600)
 
     play(swarm, main())
     assert "failed" not in {audit["outcome"] for audit in swarm.audits}
@@ -213,9 +243,8 @@ def test_audits_keep_to_their_share_and_leave_the_rounds_as_they_are():
     plain.crash("auditor")
     for swarm in audited_run, plain:
         play(swarm, swarm.until(lambda: False, 600))
-    earned = allowance.replays_per_round(4) * 30 + 4 * allowance.MOST_ROUNDS
-    assert earned / 3 <= len(audited_run.audits)
-    assert audited_run.trainer.units / 80 <= earned + 4  # An audit may overdraw, and a member's round has 80 units.
+    first_passes = 3 * PROBES[0]
+    assert first_passes / 3 < audited_run.prober.units < first_passes + 2 * allowance.TOKEN_SHARE * 30 * 4 * 80
     assert audited_run.commit_times()[-1] <= 1.02 * plain.commit_times()[-1]
 
 
@@ -226,9 +255,9 @@ def test_audits_keep_to_their_share_and_leave_the_rounds_as_they_are():
         for conduct in (*CONDUCTS, "lazy, 8 times")
     ],
 )
-def test_with_the_real_learner_only_the_cheat_is_named(eager, tmp_path, conduct):
-    rounds = 80 if conduct.startswith("lazy") else 40  # Partial work passes most audits of the first 25 rounds.
-    swarm = swarm_of({"p0": conduct}, toy=Toy(tmp_path, nodes=4, rounds=rounds), steps={}, log=False)
+def test_with_the_real_learner_only_the_cheat_is_named(tmp_path, conduct):
+    toy = Toy(tmp_path, nodes=4, rounds=80)
+    swarm = swarm_of({"p0": conduct}, toy=toy, steps={}, log=False, probe_time=AuditedSwarm.probe_time)
     play(swarm, swarm.until(swarm.failing, 6000))
     assert swarm.failing() == {"p0"}
-    assert not any(audit["outcome"] == "failed" for audit in swarm.audits if audit["name"] != "p0")
+    assert all(credit_of(swarm, name) == 1 for name in swarm.records().keys() - {"p0"})

@@ -1,7 +1,6 @@
 """Servers, an auditor with given verdicts, and strangers that ask for seats. Nothing is trained."""
 
 import asyncio
-from collections import Counter
 from functools import partial
 from types import SimpleNamespace
 from unittest import mock
@@ -382,25 +381,6 @@ async def test_the_line_ends_with_the_run_except_for_those_that_await_an_extensi
     run.newest = None
     await asyncio.sleep(15)
     assert run.strangers == {"a", "c"}
-
-
-@in_a_run()
-async def test_the_auditor_draws_a_newcomer_far_more_often_than_an_invited_member(run):
-    await line_up(run, "a")
-    names = ["founder0", "founder1", "a"]
-    seal = SimpleNamespace(members=[SimpleNamespace(peer=signer_of(name).peer_id) for name in names])
-    audited = auditor._Round(SimpleNamespace(seal=seal), None, {}, dict.fromkeys(range(3), 100))
-    drawing = auditor.Auditor(run.keepers["auditor"], None, None)
-    drawing._allowance.begin(run.manifest, 0)
-
-    def draws(manifest):
-        with mock.patch.object(auditor, "can_judge"):
-            return Counter(names[drawing._choose(manifest, audited, None)] for _ in range(300))
-
-    earned = draws(run.manifest)
-    assert earned["a"] > 200
-    assert set(earned) == set(names)
-    assert draws(run.manifest.replace(access={"admit": "ticket"}))["a"] < 150
 
 
 @in_a_run()

@@ -99,16 +99,16 @@ def test_the_owner_names_an_auditor_pardons_a_member_and_withdraws_the_permissio
     run.act(scenario)
 
 
-@pytest.mark.parametrize(("nodes", "is_warned"), [(2, True), (3, False)])
-def test_the_preview_warns_of_an_auditor_that_the_quorum_needs(nodes, is_warned):
+@pytest.mark.parametrize("state", ["training", "observing"])
+def test_the_preview_says_what_audits_cost_a_node(state):
     before = ArithmeticToy().manifest
     after = audited(before, "p0")
-    records = [SimpleNamespace(peer=peer_id(f"p{number}"), state="training") for number in range(nodes)]
+    records = [SimpleNamespace(peer=peer_id(f"p{number}"), state=state) for number in range(3)]
     steering = SimpleNamespace(records=records, audit_book=partial(asyncio.sleep, 0))
     phase = Phase.first_of(before)
     proposal = SimpleNamespace(phase=phase, settings=after, fields={}, notes=[], warnings=[])
     asyncio.run(_explain(steering, proposal, {}))
-    assert any("quorum of 2" in warning for warning in proposal.warnings) == is_warned
+    assert any("second copy" in note for note in proposal.notes) == (state == "training")
 
 
 @pytest.mark.slow

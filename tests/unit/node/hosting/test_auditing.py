@@ -13,7 +13,7 @@ from atoll.node.hosting.folder import HostFolder
 from atoll.node.hosting.options import ServerOptions
 from atoll.node.organiser.drafts.manifest_draft import read_draft
 from atoll.node.organiser.drafts.run_settings import RunSettings
-from atoll.node.planning.audits import LONGEST_AUDIT, Observer, plan_audits
+from atoll.node.planning.audits import Observer, plan_audits
 from atoll.node.planning.machines import GPUS
 from atoll.node.planning.planner import PlanOptions, plan_for_host
 from atoll.node.training.options import Devices, Gpu
@@ -47,7 +47,7 @@ def test_the_observer_audits_a_small_run_and_keeps_its_identity_without_its_fold
     said = host(*small).out
     audit = Manifest.load("server/run.toml").audit
     assert audit.remove
-    assert "Audits: by the server every " in said
+    assert "Audits: by the server " in said
 
     folder = HostFolder(Path("server").absolute())
     for _ in range(2):
@@ -74,14 +74,17 @@ def test_a_run_without_an_auditor_says_why_and_still_has_the_permission(host, sm
     assert "`atoll run audit` can name a node" in said
 
 
-def test_an_observer_audits_only_if_it_is_fast_enough_and_has_the_memory():
+def test_an_observer_audits_wherever_it_has_the_memory():
     found = planned("150m").found
 
-    def audits(observer, is_wanted=None):
-        return plan_audits(found, RunSettings(), observer, is_wanted)
+    def audits(observer, is_wanted=None, given=None):
+        return plan_audits(found, given or RunSettings(), observer, is_wanted)
 
-    assert "one would take the server" in audits(Observer()).reason
-    assert audits(Observer(), is_wanted=True).cost.seconds > LONGEST_AUDIT
+    assert audits(Observer()).auditor == "observer"
+    assert audits(Observer(threads=1)).cost.newcomer_seconds > audits(Observer()).cost.newcomer_seconds > found.cycle
+    assert "RAM; a newcomer is checked in" in audits(Observer()).describe(is_brief=True)
+    earned = RunSettings.read({"admit": "earned"}, [])
+    assert "nobody checks the strangers" in audits(Observer(ram=0), given=earned).describe()
     card = Observer(GPUS["rtx3060"])
     assert audits(card).auditor == "observer"
     assert "lacks 1.0 GB of RAM" in audits(replace(card, ram=audits(card).cost.ram - 1e9)).reason

@@ -1,7 +1,6 @@
-"""What a node shows of audits, how it ends when it is removed, and when it lends its device to an audit."""
+"""What a node shows of audits, how it ends when it is removed, and the RAM that it leaves for its own."""
 
 import asyncio
-import contextlib
 import json
 from types import SimpleNamespace
 
@@ -13,8 +12,10 @@ from atoll.node.hosting.service import NODE_FINAL_CODES
 from atoll.node.monitor.wording.farewell import farewell
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.runtime import removal
-from atoll.node.runtime.auditing import duty
-from atoll.node.runtime.rest import Rest
+from atoll.node.runtime.auditing import equipment
+from atoll.node.runtime.checks import resources
+from atoll.node.runtime.options import NodeOptions
+from atoll.node.sizing.audit import check_size
 from atoll.protocol.audit.book import AuditBook
 from atoll.protocol.audit.records import FailedAudit, TrackRecord
 from atoll.protocol.base.errors import Removed, ResourceError
@@ -27,7 +28,6 @@ from atoll.protocol.wire.transport import Admission
 from ..monitor.snapshots import PEER, lines
 
 MODEL = {"width": 16, "heads": 2, "kv_heads": 2, "ffn": 32, "layers": 1, "context": 8}
-TRAINER = SimpleNamespace(device="cpu", config=SimpleNamespace(threads=1, options=None, world=None, offload=False))
 
 
 def test_a_volunteer_hears_of_the_first_pass_and_of_being_named():
@@ -36,6 +36,12 @@ def test_a_volunteer_hears_of_the_first_pass_and_of_being_named():
     first, named = lines(enumerate(events), width=1000)
     assert "has passed an audit" in first
     assert "has failed 2 audits: first; second" in named
+
+
+def test_a_volunteer_hears_that_its_credit_is_lowered():
+    event = {"event": "audited", "passed": 0, "failures": [], "removed": False, "share": 0.4}
+    (line,) = lines([(0, event)], width=1000)
+    assert "finds only 40% of this node's work" in line
 
 
 def test_a_host_shows_the_audits_of_its_observer():
@@ -69,54 +75,16 @@ def test_a_removed_node_ends_while_it_runs_no_peer_and_is_not_restarted(monkeypa
     assert raised.value.exit_code in NODE_FINAL_CODES
 
 
-def test_an_observer_begins_no_replay_that_exceeds_the_free_memory(small_corpus, monkeypatch):
+def test_an_auditor_begins_no_check_that_exceeds_the_free_memory(small_corpus, monkeypatch):
     manifest = new_manifest(data=small_corpus, model=MODEL)
-    monkeypatch.setattr(duty, "available_memory", lambda: 2e9)
-    assert 0 < duty.room_on_cpu(manifest) < 2e9
-    monkeypatch.setattr(duty, "available_memory", lambda: 1e8)
-    with pytest.raises(ResourceError, match="a replay needs"):
-        duty.room_on_cpu(manifest)
+    monkeypatch.setattr(equipment, "available_memory", lambda: 1e8)
+    equipment.require_room(manifest, has_model=True)
+    with pytest.raises(ResourceError, match="audits need .* of RAM"):
+        equipment.require_room(manifest, has_model=False)
 
 
-@pytest.mark.parametrize(("others", "pause", "message"), [(2, "", "quorum of 3"), (3, "by its owner", "is paused")])
-def test_a_node_keeps_its_trainer_for_the_quorum_and_audits_in_no_pause(others, pause, message):
-    session = SimpleNamespace(event=lambda event, **fields: None)
-    keeper = SimpleNamespace(trainer=TRAINER, park=pytest.fail)
-    peer = SimpleNamespace(
-        manifest=SimpleNamespace(round=SimpleNamespace(contributors=3)),
-        finished=False,
-        directory=SimpleNamespace(present=lambda most, away: others),
-    )
-
-    async def audit():
-        rest = Rest(session)
-        rest.set("owner", pause)
-        async with duty.NodeDuty(session, rest, keeper, SimpleNamespace(opened=object()))._replaying(peer):
-            pass
-
-    with pytest.raises(ResourceError, match=message):
-        asyncio.run(audit())
-
-
-@pytest.mark.parametrize(
-    ("contributed", "warnings"),
-    [([0] * 4, 0), ([0] * 12, 1), ([0] * 4 + [64] * 4 + [128] * 4, 0), ([0] * 5 + [64] * 5, 2)],
-    ids=["few audits", "never trains", "trains now and then", "twice"],
-)
-def test_a_node_warns_if_audits_keep_it_from_contributing(monkeypatch, contributed, warnings):
-    monkeypatch.setattr(duty, "open_replay_trainer", lambda *_: contextlib.nullcontext())
-    events = []
-    session = SimpleNamespace(event=lambda event, **fields: events.append((event, fields["message"])), folder=None)
-    keeper = SimpleNamespace(trainer=TRAINER)
-    rest = SimpleNamespace(state="", lending=lambda *_: contextlib.nullcontext())
-    node = duty.NodeDuty(session, rest, keeper, SimpleNamespace(opened=object(), feed=None))
-    manifest = SimpleNamespace(round=SimpleNamespace(contributors=1))
-
-    async def audit():
-        for tokens in contributed:
-            async with node._replaying(SimpleNamespace(manifest=manifest, contributed=tokens)):
-                pass
-
-    asyncio.run(audit())
-    assert [event for event, _ in events] == ["warning"] * warnings
-    assert all("contributed nothing" in message and "--auditor" in message for _, message in events)
+def test_a_node_that_audits_leaves_the_ram_for_that(small_corpus, monkeypatch):
+    manifest = new_manifest(data=small_corpus, model=MODEL)
+    monkeypatch.setattr(resources, "available_memory", lambda: 8e9)
+    options = resources._beside_audits(NodeOptions(""), manifest, 0)
+    assert options.memory_share == 8e9 - check_size(manifest).ram_on_cpu(has_model=False)

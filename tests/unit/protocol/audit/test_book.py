@@ -4,7 +4,7 @@ import pytest
 
 from atoll.protocol.audit import book as book_module
 from atoll.protocol.audit.book import AuditBook
-from atoll.protocol.audit.records import Activity, FailedAudit, TrackRecord, sign_record
+from atoll.protocol.audit.records import Activity, FailedAudit, ShortRecord, TrackRecord, sign_record
 from atoll.protocol.base.errors import ManifestError, PeerMisbehaved
 from atoll.protocol.rules.phases import Phase, base_at
 from atoll.protocol.wire.identity import Ed25519Signer
@@ -70,6 +70,17 @@ def test_a_pardon_voids_earlier_failures_but_not_later_ones(book):
     assert book.records(pardoned)[CHEAT.peer_id].credited(1000) == 1000
     book.add([signed(named(phase=1), serial=6)], pardoned, OWNER)
     assert CHEAT.peer_id in book.removed(pardoned)
+
+
+def test_a_share_lowers_the_credit_until_a_pardon_and_removes_nobody():
+    book = AuditBook()
+    book.add([signed(ShortRecord(CHEAT.peer_id, share=0.4))], FIRST, OWNER)
+    stored = AuditBook()
+    stored.load(book.dump())
+    assert stored.records(FIRST)[CHEAT.peer_id].credited(1000) == 400
+    assert stored.removed(FIRST) == {}
+    pardoned = after(FIRST, audit={"pardoned": [f"{CHEAT.peer_id}@1"]})
+    assert stored.records(pardoned)[CHEAT.peer_id].credited(1000) == 1000
 
 
 @pytest.mark.parametrize("dated", [2, 1_000_000])
