@@ -3,12 +3,13 @@
 ``strength``
     Trains a preset with the node's learner, and then one round with as many tokens for each hidden weight as a member
     has in the plan of ``--preset 150m --nodes 12 --days 14``. The update gets a residual and is encoded with ``int2``.
-    A row's *z* is its distance from the median control, in the controls' standard deviations::
+    A row's *z* is its distance from the median control, in the controls' standard deviations. It is reported for all
+    matrices, and for the share of them that a check of that plan compares::
 
-        python -m bench.probes strength --preset 10m --layers 4
+        python -m bench.probes strength --preset 10m --layers 2
 
 ``time``
-    Times a check with random weights, and calculates from that how long a verdict takes::
+    Times a check with random weights. :mod:`bench.verdicts` calculates from that how long a verdict takes::
 
         python -m bench.probes time --preset 150m
 """
@@ -43,6 +44,9 @@ from atoll.protocol.diloco.layout import ChunkLayout
 
 TOKENS_PER_WEIGHT = 0.173
 """A member's round of that plan has 165 × 150 × 1,024 tokens, and the model has 146M hidden weights."""
+COMPARED_SHARE = COMPARED / 146e6
+DRAWS = 5
+"""The checks that share the rows. Each draws its own matrices."""
 STEPS = 150
 WORDS = 2048
 WARM_STEPS = 300
@@ -91,10 +95,12 @@ def train_round(model: ModelConfig, samples: ArraySamples) -> dict[str, NDArray[
     return {"start": start, "update": encoded(start - weights, np.random.default_rng(0)), "claimed": claimed}
 
 
-def whitened(spec: ModelSpec, weights: Floats, samples: ArraySamples, updates: list[Floats], first: int) -> Probes:
+def whitened(
+    spec: ModelSpec, weights: Floats, samples: ArraySamples, updates: list[Floats], first: int, values: int = COMPARED
+) -> Probes:
     """Return a check that is ready to probe, after it has learned from the units that begin at ``first``."""
-    random = np.random.default_rng(0)
-    places = draw_places(matrices_of(spec), ChunkLayout(spec.parameters, 1 << 20), COMPARED, random)
+    random = np.random.default_rng(first)
+    places = draw_places(matrices_of(spec), ChunkLayout(spec.parameters, 1 << 20), values, random)
     probes = Probes(HeldModel(spec, torch.device("cpu")), halved(weights), places, random)
     for unit in range(first, first + WHITENING_ROWS):
         probes.learn(samples.batch(np.array([unit])))
@@ -109,15 +115,23 @@ def strength(model: ModelConfig, rows: int, kept: Path | None) -> None:
     if kept:
         np.savez(kept, **trained)
     claimed = trained["claimed"]
-    end = int(claimed[-1]) + 1
-    probes = whitened(spec_of(model), trained["start"], samples, [trained["update"]], end + rows)
-    for unit in *np.random.default_rng(0).choice(claimed, rows, replace=False), *range(end, end + rows):
-        probes.probe(samples.batch(np.array([unit])))
-    own, controls = np.split(probes.scores()[0], 2)
-    low, median, high = np.quantile(controls, [0.16, 0.5, 0.84])
-    z = (own - median) / (high - low) * 2
-    missed = f"{np.mean(z <= 0):.0%} and {np.mean(own <= 0):.0%}"
-    print(f"{len(claimed):,} rows; median z {np.median(z):.1f}; missed {missed}")
+    spec = spec_of(model)
+    hidden = sum(place.stop - place.start for place in matrices_of(spec))
+    random = np.random.default_rng(0)
+    each = max(rows // DRAWS, 2)
+    for share in 1.0, COMPARED_SHARE:
+        z, products = [], []
+        for draw in range(DRAWS):
+            first = int(claimed[-1]) + 1 + draw * (each + WHITENING_ROWS)
+            probes = whitened(spec, trained["start"], samples, [trained["update"]], first + each, round(share * hidden))
+            for unit in *random.choice(claimed, each, replace=False), *range(first, first + each):
+                probes.probe(samples.batch(np.array([unit])))
+            own, controls = np.split(probes.scores()[0], 2)
+            low, median, high = np.quantile(controls, [0.16, 0.5, 0.84])
+            z += list((own - median) / (high - low) * 2)
+            products += list(own)
+        missed = f"{np.mean(np.array(z) <= 0):.0%} and {np.mean(np.array(products) <= 0):.0%}"
+        print(f"{share:.0%} of the values, {len(claimed):,} rows: median z {np.median(z):.1f}; missed {missed}")
 
 
 def timing(model: ModelConfig, rows: int) -> None:

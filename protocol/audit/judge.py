@@ -138,7 +138,7 @@ class Judge:
                 continue
             rates = [honest_rate_of(findings, test, checked) for test in TESTS]
             findings.phase = manifest.phase
-            outcome, score = _weigh(findings, member, outer_step, rates, deciding)
+            outcome, score = weigh(findings, member, outer_step, rates, deciding)
             outcomes.append(outcome)
             record = self._next_record(member, findings, outer_step, has_passed=outcome == "passed")
             if record != self._record_of(member.peer):
@@ -208,7 +208,7 @@ class Judge:
         await self._keeper.write(FILE, lambda: encode(self._findings))
 
 
-def _weigh(
+def weigh(
     findings: Findings, member: Examined, outer_step: int, rates: Sequence[float], deciding: int
 ) -> tuple[str, float]:
     """Add a check to a member's findings, and return its outcome and the share of the work that it has found."""

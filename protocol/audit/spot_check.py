@@ -45,8 +45,8 @@ def rows_for(
 ) -> dict[int, int]:
     """Return the members of a check, and how many rows of each to probe.
 
-    Doubted members and newcomers come first, as far as they leave room for controls. Then comes the member whose rows
-    are found best, because it shows what the tests can see, and then any.
+    Doubted members and newcomers come first, as far as they leave room for controls, and then slightly suspected ones.
+    Then comes the member whose rows are found best, because it shows what the tests can see, and then any.
     """
     units = {number: units_in(spans) for number, spans in claims.items()}
 
@@ -60,7 +60,7 @@ def rows_for(
     best = min(shuffled, key=lambda number: findings[number].tallies[SPECIFIC].highest_rate)
     total = left = min(max(budget, PROBES[0]), PROBES[1])
     rows: dict[int, int] = {}
-    for number in shuffled:
+    for number in sorted(shuffled, key=lambda number: -findings[number].suspicion - DOUBTED_AT * (number in newcomers)):
         if wanted(number) > ROUTINE_ROWS and left - CONTROLS >= NEWCOMER_ROWS and len(rows) < MAX_MEMBERS - 2:
             rows[number] = min(wanted(number), units[number], left - CONTROLS, total // 2)
             left -= rows[number]
