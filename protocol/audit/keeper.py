@@ -56,7 +56,7 @@ class Update(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     records: Annotated[list[Signed], msgspec.Meta(max_length=PAGE)]
     """The next records that the receiver lacks, in their order."""
     waiting: Natural = 0
-    """In a reply, the number of strangers that wait for a seat at this server."""
+    """In a reply, the number of strangers that wait for a seat. An auditor of atoll 0.9.0 then works more."""
 
 
 async def fetch_audits(
@@ -65,7 +65,6 @@ async def fetch_audits(
     phase: Phase,
     verifier: Signer,
     servers: Sequence[PeerId],
-    on_waiting: Callable[[int], None] = lambda count: None,
     timeout: float | None = None,
 ) -> bool:
     """Exchange records with the bootstrap peers, and return whether any has answered within ``timeout`` seconds."""
@@ -83,7 +82,6 @@ async def fetch_audits(
             for _ in range(MAX_PAGES):
                 request = encode(Update(auditor, book.serial_of(auditor), lacking[:PAGE]))
                 reply = await ask(transport, server, protocol, request, Update, limit=LIMIT, timeout=PATIENCE)
-                on_waiting(reply.waiting)
                 has_news = book.add(reply.records, phase, verifier)
                 lacking = []
                 if reply.auditor == auditor:
@@ -139,7 +137,7 @@ class AuditKeeper:
         self.has_asked = False
         """Whether a bootstrap peer has answered in this phase, so that the book holds what the run knows."""
         self.waiting = 0
-        """The strangers that wait for a seat. A server's gate sets it, and other peers hear it from the servers."""
+        """The strangers that wait for a seat at this server."""
         self._signer = signer
         self._disks = disks
         self._is_bootstrap = is_bootstrap
@@ -226,13 +224,7 @@ class AuditKeeper:
     async def refresh(self, timeout: float | None = None) -> bool:
         """Exchange records with the servers, act on them, and return whether any server has answered in time."""
         phase = self._log.newest
-        counts = [0]
-        servers = self.gossip.bootstrap
-        has_answer = await fetch_audits(
-            self._transport, self.book, phase, self._signer, servers, counts.append, timeout
-        )
-        if not self._is_bootstrap:
-            self.waiting = max(counts)
+        has_answer = await fetch_audits(self._transport, self.book, phase, self._signer, self.gossip.bootstrap, timeout)
         if has_answer and phase is self._log.newest:
             self.has_asked = True
         await self._act()

@@ -24,8 +24,8 @@ STALLED_AFTER = 6 * 3600.0
 """The seconds that it gets in any case. Idle newcomers that fill the quorum would otherwise stop the rounds forever."""
 UNPROVEN_AFTER = 24 * 3600.0
 """The seconds that it gets to pass. It may send work that no audit can judge."""
-AUDITS_PER_SEAT = 2.5
-"""The usual number of audits from one admission to the next, since trusted members are audited too."""
+AUDITS_PER_SEAT = 1.5
+"""The usual number of checks from one admission to the next, since one may be under way or end without a pass."""
 
 
 class Admit(Enum):

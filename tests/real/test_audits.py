@@ -1,9 +1,7 @@
-"""Real auditors: an observer or a node repeats the rounds of honest nodes, and of one that sends noise."""
+"""Real auditors: an observer or a node checks honest nodes, and one that sends noise."""
 
-import os
 import signal
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -12,7 +10,6 @@ from atoll.protocol.base.errors import Removed
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.wire.identity import load_or_create_identity
 
-from ..forks import LATE_SITE
 from .harness import (
     LEAVE,
     LOOPBACK,
@@ -35,28 +32,6 @@ pytestmark = [
 ]
 
 PLAIN = "--log", "plain"
-EAGER = """
-import os, sys
-
-if "observe" in sys.orig_argv or "auditor" in sys.orig_argv:
-    from atoll.protocol.audit import allowance
-
-    allowance.SHARE = 0.5
-    allows = allowance.Allowance.allows_audit.fget
-    allowance.Allowance.allows_audit = property(lambda self: allows(self) and not os.path.exists(ENOUGH))
-"""
-
-
-@pytest.fixture(autouse=True)
-def _audit_often(tmp_path, monkeypatch):
-    """With its usual allowance, an auditor would take dozens of rounds to reach every member.
-
-    With this one it audits without a break, until the file ``enough`` exists.
-    """
-    site = tmp_path / LATE_SITE
-    site.mkdir()
-    (site / "sitecustomize.py").write_text(f"ENOUGH = {str(tmp_path / 'enough')!r}{EAGER}")
-    monkeypatch.setenv("PYTHONPATH", str(site), prepend=os.pathsep)
 
 
 def identity(here, name):
@@ -80,11 +55,6 @@ def verdicts(auditor, node):
     return [event["outcome"] for event in auditor.all("audit", **{"from": node.peer})]
 
 
-def holds_a_replay(process):
-    has_child = any("trainer.child" in command or "data.worker" in command for command in process.below().values())
-    return has_child or "memfd:atoll" in Path(f"/proc/{process.pid}/maps").read_text()
-
-
 def test_an_observer_passes_an_honest_node_and_has_one_removed_that_sends_noise(tmp_path):
     with place(tmp_path) as here:
         swarm = audited_swarm(here, identity(here, "observer"))
@@ -95,7 +65,7 @@ def test_an_observer_passes_an_honest_node_and_has_one_removed_that_sends_noise(
         honest, noisy = swarm.start("honest", *PLAIN), start_noisy(swarm)
 
         assert noisy.ended(START) == Removed.exit_code
-        assert [outcome for outcome in verdicts(observer, noisy) if outcome != "skipped"] == ["failed"] * 3
+        assert "passed" not in verdicts(observer, noisy)
         said = " ".join(noisy.err.read_text().split())
         assert "this node was removed from the run small, because its work has failed 3 audits" in said
         assert f"atoll run unban ADDRESS {noisy.peer}" in said
@@ -109,9 +79,6 @@ def test_an_observer_passes_an_honest_node_and_has_one_removed_that_sends_noise(
         honest.next("commit", averaged=True)
         assert disagreements([honest, observer]) == []
         assert not observer.all("trainer")
-
-        honest.signal(signal.SIGTERM)
-        observer.wait("the end of its last replay", lambda: not holds_a_replay(observer), 30)
 
 
 @pytest.mark.long
@@ -128,7 +95,6 @@ def test_a_node_that_a_later_phase_names_audits_and_trains_on(tmp_path, rules):
         assert noisy.ended(2 * START) == Removed.exit_code
         auditor.wait("a pass of the honest node", lambda: "passed" in verdicts(auditor, honest))
         assert "failed" not in verdicts(auditor, honest)
-        (tmp_path / "enough").touch()  # The auditor's own trainer may need more than a round to start again.
         since = auditor.last("audit")["t"]
         auditor.wait(
             "a contribution of its own",

@@ -96,6 +96,8 @@ TINY = {
     "plan links": ("--seconds 25", "bench.LINKS = bench.LINKS[1:2]"),
     "plan optimizer": ("--presets demo", ""),
     "plan traffic": ("--presets demo", ""),
+    "probes strength": ("--preset demo --layers 1 --rows 10", "bench.STEPS = bench.WARM_STEPS = 2"),
+    "probes time": ("--preset demo --rows 1", ""),
     "race": (
         "--tokens 50000 --conditions equal --systems hivemind",
         "from bench.race import command as bench; sys.argv += ['--folder', MODEL]; "
@@ -116,6 +118,7 @@ TINY = {
     "step.passes padding": ("--family lfm2 --steps 1", "bench.CONTEXT = 128"),
     "utilisation": ("--seconds 8 --peers 2 --preset demo --steps 8 --fragments 2 --overlap 2 --congestion reno", ""),
     "homes": ("--nodes 3 --ports 0 --preset demo --rounds 1", "bench.SETTLING = bench.EARNING = 1"),
+    "verdicts": ("--row 1 --check 1 --trials 2 -- --preset 10m --nodes 3 --days 1", ""),
     "volunteers.by_date": ("--planned 2 --steps 20 --seeds 1 --jobs 1 --cases self-tuned replanned", ""),
     "volunteers.crowd": ("--tokens 15000 --seeds 1 --cases 3 attacked", ""),
     "volunteers.goodput": (

@@ -1,6 +1,6 @@
 """Runs ``atoll``, of 0.9.0 or later, as a node that claims its tokens without stating any samples.
 
-An auditor names it within a few rounds, and needs no replay for that.
+An auditor names it within a few rounds, and needs no probe for that.
 """
 
 import runpy

@@ -264,7 +264,7 @@ def _contributors(record: Mapping[str, Any]) -> list[list[str]]:
         lost = sum(revoked.values())
         amount = f" ({real_count(record, lost)} {unit})" if lost else ""
         notes.append(
-            f"The unchecked work of {several(len(revoked), 'member')} that failed audits{amount} is not credited, "
+            f"The work of {several(len(revoked), 'member')} that audits have not found{amount} is not credited, "
             "although it was averaged into the model."
         )
     if record["uncredited"]:

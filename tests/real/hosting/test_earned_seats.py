@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 from bench.support.network import Unavailable, enter
 
+from atoll.protocol.base.errors import Removed
 from atoll.protocol.wire.identity import Ed25519Signer
 from tests.support.hosting import corpus, small_run
 
@@ -34,6 +35,10 @@ def test_a_stranger_waits_neither_with_too_small_a_device_nor_for_a_run_that_is_
 
 def test_a_stranger_that_rests_holds_no_seat(tmp_path, monkeypatch):
     in_namespaces(resting, tmp_path, monkeypatch)
+
+
+def test_the_server_admits_an_honest_stranger_and_removes_a_lazy_one(tmp_path, monkeypatch):
+    in_namespaces(laziness, tmp_path, monkeypatch)
 
 
 def in_namespaces(play, tmp_path, monkeypatch):
@@ -96,6 +101,27 @@ def scenario(tmp_path, internet, here):
         return rows and rows[0]["tokens"]
 
     server.wait("the credit", credit)
+
+
+def laziness(tmp_path, internet, here):
+    home, abroad, elsewhere = internet.names
+    url, key = f"http://{internet.addresses[0]}:8080", ("--key", str(tmp_path / "owner.key"))
+
+    def start(network, name, *words, module="atoll"):
+        return Process(here, name, [*words, "--state", str(tmp_path / name)], network=network, module=(module,))
+
+    settings = ["--preset", "tiny", "--gpu", "cpu", "--nodes", "2", "--batch", "16", "--inner-steps", "40"]
+    settings += ["--tokens", "10M", "--quorum", "1", "--admit", "earned"]
+    server = start(home, "server", "host", *settings, *key, "--public-name", internet.addresses[0], "--skip-check")
+    server.wait("the join command", lambda: f"atoll node {url}" in server.out.read_text())
+    node = "node", url, "--device", "cpu", "--threads", "1", "--log", "plain"
+    honest = start(abroad, "honest", *node)
+    honest.wait_for("audited", 2 * START, passed=1)
+    lazy = start(elsewhere, "lazy", *node, module="tests.support.lazy_node")
+
+    assert lazy.ended(4 * START) == Removed.exit_code
+    assert [event["from"] for event in server.all("named", removed=True)] == [lazy.peer]
+    assert not any(event["failures"] or "share" in event for event in honest.all("audited"))
 
 
 def refusals(tmp_path, internet, here):

@@ -79,7 +79,7 @@ def test_an_auditor_begins_no_check_that_exceeds_the_free_memory(small_corpus, m
     manifest = new_manifest(data=small_corpus, model=MODEL)
     monkeypatch.setattr(equipment, "available_memory", lambda: 1e8)
     equipment.require_room(manifest, has_model=True)
-    with pytest.raises(ResourceError, match="audits need .* of RAM"):
+    with pytest.raises(ResourceError, match=r"audits need .* of RAM"):
         equipment.require_room(manifest, has_model=False)
 
 
