@@ -11,8 +11,6 @@ from tests.simulated.swarm import manifest
 AUDITOR = Ed25519Signer.from_seed(bytes([9] * 32))
 FAILURES = FailedAudit(0, 11, "replay", 0.02, 0.61), FailedAudit(0, 12, "foreign")
 FIGURES = "at outer step 11, its update does not show the samples that it states (a score of 0.02, where honest work"
-    "at outer step 11, its update does not show the samples that it states (a score of 0.02, where honest work gets"
-)
 
 
 def auditable(**changes):

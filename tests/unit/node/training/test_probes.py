@@ -20,7 +20,7 @@ def trained(tmp_path_factory):
     toy = Toy(tmp_path_factory.mktemp("toy"), nodes=4, rounds=10)
     weights = toy.initial.copy()
     learner = toy.learner(weights)
-    for step, units in enumerate(np.arange(120).reshape(-1, 4)):
+    for step, units in enumerate(np.arange(400).reshape(-1, 4)):
         learner.step(units, 1, step % 10)
     start = weights.copy()
     for step, units in enumerate(TRAINED.reshape(-1, 4)):
