@@ -95,17 +95,9 @@ def train_round(model: ModelConfig, samples: ArraySamples) -> dict[str, NDArray[
     return {"start": start, "update": encoded(start - weights, np.random.default_rng(0)), "claimed": claimed}
 
 
-def whitened(
-    spec: ModelSpec, weights: Floats, samples: ArraySamples, updates: list[Floats], first: int, values: int = COMPARED
-) -> Probes:
-    """Return a check that is ready to probe, after it has learned from the units that begin at ``first``."""
-    random = np.random.default_rng(first)
+def new_check(spec: ModelSpec, weights: NDArray[np.float16], values: int, random: np.random.Generator) -> Probes:
     places = draw_places(matrices_of(spec), ChunkLayout(spec.parameters, 1 << 20), values, random)
-    probes = Probes(HeldModel(spec, torch.device("cpu")), halved(weights), places, random)
-    for unit in range(first, first + WHITENING_ROWS):
-        probes.learn(samples.batch(np.array([unit])))
-    probes.whiten([update.__getitem__ for update in updates])
-    return probes
+    return Probes(HeldModel(spec, torch.device("cpu")), weights, places, random)
 
 
 def strength(model: ModelConfig, rows: int, kept: Path | None) -> None:
@@ -117,13 +109,17 @@ def strength(model: ModelConfig, rows: int, kept: Path | None) -> None:
     claimed = trained["claimed"]
     spec = spec_of(model)
     hidden = sum(place.stop - place.start for place in matrices_of(spec))
+    start = halved(trained["start"])
     random = np.random.default_rng(0)
     each = max(rows // DRAWS, 2)
     for share in 1.0, COMPARED_SHARE:
         z, products = [], []
         for draw in range(DRAWS):
             first = int(claimed[-1]) + 1 + draw * (each + WHITENING_ROWS)
-            probes = whitened(spec, trained["start"], samples, [trained["update"]], first + each, round(share * hidden))
+            probes = new_check(spec, start, round(share * hidden), np.random.default_rng(first + each))
+            for unit in range(first + each, first + each + WHITENING_ROWS):
+                probes.learn(samples.batch(np.array([unit])))
+            probes.whiten([trained["update"].__getitem__])
             for unit in *random.choice(claimed, each, replace=False), *range(first, first + each):
                 probes.probe(samples.batch(np.array([unit])))
             own, controls = np.split(probes.scores()[0], 2)
@@ -138,14 +134,18 @@ def timing(model: ModelConfig, rows: int) -> None:
     spec = spec_of(model)
     tokens = np.random.default_rng(0).integers(model.vocab, size=1 << 20)
     samples = ArraySamples(tokens, tokens[:0], model.context, 0)
-    weights = spec.initial()
+    weights = halved(spec.initial())
+    probes = new_check(spec, weights, COMPARED, np.random.default_rng(0))
     began = time.process_time()
-    probes = whitened(spec, weights, samples, [weights] * MAX_MEMBERS, 0)
-    prepared = time.process_time()
+    probes.learn(samples.batch(np.array([0])))
+    learned = time.process_time()
+    probes.whiten([lambda place: weights[place].astype(np.float32)] * MAX_MEMBERS)
+    whitened = time.process_time()
     for unit in range(rows):
         probes.probe(samples.batch(np.array([unit])))
-    each = (time.process_time() - prepared) / rows
-    print(f"{each:.1f} CPU seconds for a row, and {prepared - began - WHITENING_ROWS * each:.0f} more for a check")
+    each = (time.process_time() - whitened) / rows
+    further = WHITENING_ROWS * max(learned - began - each, 0) + whitened - learned
+    print(f"{each:.1f} CPU seconds for a row, and {further:.0f} more for a check")
 
 
 def main() -> None:
