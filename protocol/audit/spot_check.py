@@ -45,7 +45,7 @@ def rows_for(
 ) -> dict[int, int]:
     """Return the members of a check, and how many rows of each to probe.
 
-    Doubted members and newcomers come first, as far as they leave room for controls, and then slightly suspected ones.
+    Doubted members and newcomers come first, and then slightly suspected ones.
     Then comes the member whose rows are found best, because it shows what the tests can see, and then any.
     """
     units = {number: units_in(spans) for number, spans in claims.items()}
@@ -61,12 +61,14 @@ def rows_for(
     total = left = min(max(budget, PROBES[0]), PROBES[1])
     rows: dict[int, int] = {}
     for number in sorted(shuffled, key=lambda number: -findings[number].suspicion - DOUBTED_AT * (number in newcomers)):
-        if wanted(number) > ROUTINE_ROWS and left - CONTROLS >= NEWCOMER_ROWS and len(rows) < MAX_MEMBERS - 2:
-            rows[number] = min(wanted(number), units[number], left - CONTROLS, total // 2)
+        room = min(left - ROUTINE_ROWS, total // 2)  # The rows of each member are controls for the others.
+        if wanted(number) > ROUTINE_ROWS and room >= NEWCOMER_ROWS and len(rows) < MAX_MEMBERS - 2:
+            rows[number] = min(wanted(number), units[number], room)
             left -= rows[number]
     if any(number in newcomers or findings[number].suspicion >= DOUBTED_AT for number in rows):
-        controls = max(CONTROLS, *rows.values())
-        left = min(left, controls + ROUTINE_ROWS // 2)  # Their verdicts should not wait for routine work.
+        most = max(rows.values())
+        lacking = max(CONTROLS, most) - (total - left - most)
+        left = min(left, max(lacking, ROUTINE_ROWS) + ROUTINE_ROWS // 2)  # Verdicts should not wait for routine work.
     for number in best, *shuffled:
         if number not in rows and left >= ROUTINE_ROWS and len(rows) < MAX_MEMBERS:
             rows[number] = min(ROUTINE_ROWS, units[number])
