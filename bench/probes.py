@@ -37,6 +37,7 @@ from atoll.node.training.learner import Learner
 from atoll.node.training.options import DeviceOptions
 from atoll.node.training.probes import Probes
 from atoll.protocol.audit.collection import COMPARED, draw_places, halved
+from atoll.protocol.audit.findings import GENERAL, SPECIFIC
 from atoll.protocol.audit.spot_check import MAX_MEMBERS
 from atoll.protocol.base.vectors import Floats
 from atoll.protocol.codecs import get_codec
@@ -123,9 +124,9 @@ def strength(model: ModelConfig, rows: int, kept: Path | None) -> None:
             for unit in *random.choice(claimed, each, replace=False), *range(first, first + each):
                 probes.probe(samples.batch(np.array([unit])))
             own, controls = np.split(probes.scores()[0], 2)
-            low, median, high = np.quantile(controls, [0.16, 0.5, 0.84])
-            z += list((own - median) / (high - low) * 2)
-            products += list(own)
+            low, median, high = np.quantile(controls[:, SPECIFIC], [0.16, 0.5, 0.84])
+            z += list((own[:, SPECIFIC] - median) / (high - low) * 2)
+            products += list(own[:, GENERAL])
         missed = f"{np.mean(np.array(z) <= 0):.0%} and {np.mean(np.array(products) <= 0):.0%}"
         print(f"{share:.0%} of the values, {len(claimed):,} rows: median z {np.median(z):.1f}; missed {missed}")
 

@@ -22,7 +22,7 @@ import numpy as np
 from atoll.node.runtime.auditing.model_prober import WHITENING_ROWS
 from atoll.protocol.audit.allowance import Allowance
 from atoll.protocol.audit.collection import COMPARED
-from atoll.protocol.audit.findings import CHANCE, DOUBTED_AT, NAMED_AT, SPECIFIC, TESTS, Count, Findings, honest_rate_of
+from atoll.protocol.audit.findings import CHANCE, NAMED_AT, SPECIFIC, TESTS, Count, Findings, honest_rate_of
 from atoll.protocol.audit.judge import Examined, weigh
 from atoll.protocol.audit.spot_check import CONTROLS, rows_for
 from atoll.protocol.wire.messages import Span
@@ -70,7 +70,7 @@ class Audits:
                 if is_over or now > SETTLED + GIVE_UP:
                     break
             watched = self.findings.get(0, Findings(0))
-            is_urgent = now > changes_at and (self.is_newcomer or watched.suspicion >= DOUBTED_AT or watched.is_short)
+            is_urgent = now > changes_at and (self.is_newcomer or watched.is_doubted)
             if self.random.random() < self.allowance.chance(interval, run.members * run.rows, is_urgent=is_urgent):
                 collected = now
         return idle_at - changes_at

@@ -60,7 +60,7 @@ class Probes:
     ) -> None:
         self._model = model
         self._weights = weights
-        self._places = places
+        self._places = places = sorted(places, key=lambda place: place.start)
         self._random = random
         self._user = object()
         by_start = {parameter.storage_offset(): parameter for parameter in model.network.named.values()}
@@ -113,15 +113,18 @@ class Probes:
         self._products.append(torch.stack([updates.float() @ tile.flatten() for updates, tile in pairs]))
 
     def scores(self) -> Floats:
-        """Return how well each update matches each probed row, with shape [updates, rows].
+        """Return how well each update matches each probed row, in all tiles and in their first half.
 
-        The tiles count by their sizes, and not by their values, which would let a member hide in a few of them.
+        The result has the shape [updates, rows, 2], and is NaN where nothing could be compared. The tiles count by
+        their sizes, and not by their values, which would let a member hide in a few of them.
         """
         products = torch.stack(self._products)
         spread = (products - products.nanmean(0)).square().nanmean(0).sqrt()
-        sizes = torch.tensor([[math.sqrt(updates.shape[1])] for updates in self._updates])
-        factors = torch.where(spread > 0, sizes / spread, 0.0)
-        scores: Floats = (products * factors).sum(1).T.numpy()
+        sizes = torch.tensor([[updates.shape[1]] for updates in self._updates]) * (spread > 0)
+        weighted = products * torch.where(spread > 0, sizes.sqrt() / spread, 0.0)
+        is_early = sizes.cumsum(0) - sizes < sizes.sum(0) / 2
+        sums = torch.stack([weighted.sum(1).T, (weighted * is_early).sum(1).T], -1)
+        scores: Floats = sums.masked_fill(sums == 0, math.nan).numpy()
         return scores
 
     def _gradient(self, row: Batch) -> list[Tensor] | None:

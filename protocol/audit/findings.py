@@ -5,8 +5,8 @@ share of missed rows gives the share of the claimed work that was done. Two test
 
 - The *specific* test misses a row that matches the update less than the median control does. Controls are rows that the
   member has not claimed. Only training on the row itself helps here.
-- The *general* test misses a row whose loss the update does not lower. It still tells work from noise where the rows
-  are so few or so alike that the specific test says nothing.
+- The *general* test misses a row whose loss the update of the first layers does not lower. It finds a member that cuts
+  its backward passes short, and still tells work from noise where the specific test says nothing.
 
 Evidence is the logarithm of a likelihood ratio, in nats. Its sum restarts at zero, as in Page's CUSUM test.
 """
@@ -135,6 +135,11 @@ class Findings(msgspec.Struct, array_like=True):
         """Whether it has clearly done less than :data:`ENOUGH`, over all its work."""
         return any(tally.share(2) < ENOUGH for tally in self.tallies)
 
+    @property
+    def is_doubted(self) -> bool:
+        """Whether it gets no pass, and is checked as often as possible."""
+        return self.suspicion >= DOUBTED_AT or any(tally.share(0) < ENOUGH for tally in self.tallies)
+
     def note_counts(self, counts: Iterable[Count], load: float) -> None:
         """Update the miss rates. Do this for all members of a check before any of them is weighed."""
         self.load = load
@@ -158,7 +163,7 @@ class Findings(msgspec.Struct, array_like=True):
     def try_to_pass(self, count: Count, honest_rate: float) -> bool:
         """Add a check to the evidence for a pass, and return whether that is now enough."""
         self.proof = max(self.proof + count.evidence(honest_rate, rate_of(1 / 3, honest_rate)), 0.0)
-        if self.proof < PASSED_AT or self.suspicion >= DOUBTED_AT or self.is_short:
+        if self.proof < PASSED_AT or self.is_doubted:
             return False
         self.proof = 0.0
         return True

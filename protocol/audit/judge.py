@@ -97,7 +97,7 @@ class Judge:
     def is_urgent(self, peer: str) -> bool:
         """Return whether a member waits for its first pass, or is in doubt."""
         findings = self._findings.get(peer)
-        is_doubted = findings is not None and (findings.suspicion >= DOUBTED_AT or findings.is_short)
+        is_doubted = findings is not None and findings.is_doubted
         return not self.is_named(peer) and (is_doubted or self.is_new(peer))
 
     async def note_statements(self, manifest: Manifest, outer_step: int, faults: Mapping[str, Cause | None]) -> None:
@@ -130,7 +130,8 @@ class Judge:
         for member, findings in zip(examined, checked, strict=True):
             findings.note_counts(member.counts, member.load)
         is_clear = any(honest_rate_of(findings, SPECIFIC, checked) <= CLEAR_RATE for findings in checked)
-        deciding = SPECIFIC if is_clear else GENERAL
+        has_controls = any(member.counts[SPECIFIC].probes for member in examined)
+        deciding = SPECIFIC if is_clear and has_controls else GENERAL
         changed = []
         outcomes = []
         for member, findings in zip(examined, checked, strict=True):

@@ -35,8 +35,9 @@ class Prober(Protocol):
         units: Sequence[int],
         random: np.random.Generator,
     ) -> Floats:
-        """Return how well each update matches the gradient of each unit's row, with shape [updates, units].
+        """Return how well each update matches the gradient of each unit's row, with shape [updates, units, 2].
 
+        The first score is that of all places, and the second that of the half which is nearest to the model's input.
         A score is positive if the update lowers the row's loss. It is NaN if the row has no gradient.
 
         Args:

@@ -13,7 +13,7 @@ from atoll.protocol.rules.statements import units_in
 from atoll.protocol.wire.messages import Span
 
 from .collection import Contributions
-from .findings import DOUBTED_AT, SPECIFIC, Count, Findings
+from .findings import DOUBTED_AT, GENERAL, SPECIFIC, Count, Findings
 from .prober import Prober
 
 ROUTINE_ROWS = 12
@@ -52,20 +52,24 @@ def rows_for(
 
     def wanted(number: int) -> int:
         known = findings[number]
-        if known.suspicion > 0 or known.is_short:
+        if known.suspicion > 0 or known.is_doubted:
             return round(DOUBTED_ROWS * min(math.sqrt(units[number] / min(units.values())), LARGE_CLAIM))
         return NEWCOMER_ROWS if number in newcomers else ROUTINE_ROWS
+
+    def urgency(number: int) -> float:
+        known = findings[number]
+        return max(known.suspicion, DOUBTED_AT if number in newcomers or known.is_doubted else 0.0)
 
     shuffled = [int(number) for number in random.permutation(list(claims))]
     best = min(shuffled, key=lambda number: findings[number].tallies[SPECIFIC].highest_rate)
     total = left = min(max(budget, PROBES[0]), PROBES[1])
     rows: dict[int, int] = {}
-    for number in sorted(shuffled, key=lambda number: -findings[number].suspicion - DOUBTED_AT * (number in newcomers)):
+    for number in sorted(shuffled, key=urgency, reverse=True):
         room = min(left - ROUTINE_ROWS, total // 2)  # The rows of each member are controls for the others.
         if wanted(number) > ROUTINE_ROWS and room >= NEWCOMER_ROWS and len(rows) < MAX_MEMBERS - 2:
             rows[number] = min(wanted(number), units[number], room)
             left -= rows[number]
-    if any(number in newcomers or findings[number].suspicion >= DOUBTED_AT for number in rows):
+    if any(number in newcomers or findings[number].is_doubted for number in rows):
         most = max(rows.values())
         lacking = max(CONTROLS, most) - (total - left - most)
         left = min(left, max(lacking, ROUTINE_ROWS) + ROUTINE_ROWS // 2)  # Verdicts should not wait for routine work.
@@ -103,10 +107,15 @@ async def spot_check(
 
 def counts_of(claimed: Floats, controls: Floats) -> tuple[Count, Count]:
     """Return the counts of the specific and the general test, given the scores of a member's rows and of controls."""
-    claimed = claimed[~np.isnan(claimed)]
-    controls = controls[~np.isnan(controls)]
-    general = Count(int((claimed <= 0).sum()), len(claimed))
+    early = _known(claimed[:, GENERAL])
+    general = Count(int((early <= 0).sum()), len(early))
+    controls = _known(controls[:, SPECIFIC])
     if len(controls) < CONTROLS / 2:
         return Count(0, 0), general
-    claimed = claimed[: len(controls)]  # The error of the median would otherwise outweigh that of the count.
+    # With more rows than controls, the error of the median would outweigh that of the count.
+    claimed = _known(claimed[:, SPECIFIC])[: len(controls)]
     return Count(int((claimed <= np.median(controls)).sum()), len(claimed)), general
+
+
+def _known(scores: Floats) -> Floats:
+    return scores[~np.isnan(scores)]

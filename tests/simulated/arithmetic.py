@@ -49,7 +49,8 @@ class ArithmeticProber:
     async def match(self, weights, places, updates, units, random):
         sent = np.nan_to_num([np.concatenate([update(place) for place in places]) for update in updates])
         gradients = np.array([_direction(1 + unit, self.parameters) for unit in units])
-        return sent @ np.concatenate([gradients[:, place] for place in places], axis=1).T
+        scores = sent @ np.concatenate([gradients[:, place] for place in places], axis=1).T
+        return np.stack([scores, scores], -1)
 
 
 class ArithmeticToy:

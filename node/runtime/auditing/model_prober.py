@@ -93,7 +93,7 @@ class ModelProber:
         scored = [number for number in range(len(units)) if number not in chosen]
         for number in scored:
             await self._run(partial(probes.probe, rows[units[number]]))
-        scores = np.full((len(updates), len(units)), np.nan, np.float32)
+        scores = np.full((len(updates), len(units), 2), np.nan, np.float32)
         scores[:, scored] = await self._run(probes.scores)
         return scores
 

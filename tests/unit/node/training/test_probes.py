@@ -58,10 +58,19 @@ def test_neither_the_size_of_an_update_nor_other_updates_change_its_scores(train
     np.testing.assert_allclose(scaled, alone, atol=0.02 * np.nanstd(alone))
 
 
+def test_an_update_of_only_the_last_matrices_fails_the_general_test(trained):
+    toy, start, update = trained
+    last = asyncio.run(toy.prober().matrices())[-1]
+    cut_short = np.zeros_like(update)
+    cut_short[last] = update[last]
+    (scores,) = scores_of(toy.prober(), start, [cut_short])
+    assert miss_rates(scores)[1] > 0.3
+
+
 def test_an_update_is_judged_by_its_known_values(trained):
     toy, start, update = trained
     known = update.copy()
-    known[: len(known) // 2] = np.nan
+    known[: asyncio.run(toy.prober().matrices())[-2].start] = np.nan
     (scores,) = scores_of(toy.prober(), start, [known])
     assert max(miss_rates(scores)) < 0.3
 

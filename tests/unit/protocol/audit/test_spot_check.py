@@ -59,10 +59,13 @@ def test_the_missed_rows_show_the_share_of_the_work_whatever_the_others_send(oth
 
 
 def test_a_row_without_a_gradient_is_not_counted_and_few_controls_say_nothing():
-    claimed = np.float32([1, 1, -1, np.nan])
-    assert counts_of(claimed, np.full(40, 2, np.float32)) == (Count(3, 3), Count(1, 3))
-    assert counts_of(np.ones(90, np.float32), np.zeros(30, np.float32)) == (Count(0, 30), Count(0, 90))
-    few = counts_of(claimed, np.float32([2] * 5 + [np.nan] * 35))
+    def both(scores):
+        return np.float32([scores, scores]).T
+
+    claimed = both([1, 1, -1, np.nan])
+    assert counts_of(claimed, both([2] * 40)) == (Count(3, 3), Count(1, 3))
+    assert counts_of(both([1] * 90), both([0] * 30)) == (Count(0, 30), Count(0, 90))
+    few = counts_of(claimed, both([2] * 5 + [np.nan] * 35))
     assert (few[SPECIFIC], few[GENERAL]) == (Count(0, 0), Count(1, 3))
 
 
