@@ -126,6 +126,9 @@ def node(
     precision: PrecisionOption = "auto",
     verbose: DetailsOption = False,
     upnp: UpnpOption = False,
+    follow: Annotated[
+        bool, option("--follow", "Wait for the owner's next run when this one ends, and join it.", env=True)
+    ] = False,
 ) -> int:
     """Join a run and train on this machine.
 
@@ -188,6 +191,7 @@ def node(
         hours=hours,
         max_traffic=max_traffic,
         precision=precision,
+        follow=follow,
     )
     options = replace(checked_options(flags), is_verbose=verbose)
     ctx.obj["state"] = options.state

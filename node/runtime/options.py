@@ -117,6 +117,8 @@ class NodeOptions:
     """Whether the console shows round numbers, outer steps and the traffic."""
     upnp: bool = False
     """Whether to have the router forward the node's port."""
+    follow: bool = False
+    """Whether to wait for the owner's next run when this one ends, and join it."""
 
 
 @dataclass(frozen=True)

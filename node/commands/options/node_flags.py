@@ -64,6 +64,7 @@ class NodeFlags:
     hours: str | None
     max_traffic: float | None
     precision: Precision | Literal["auto"]
+    follow: bool
 
     @classmethod
     def named(cls, arguments: Mapping[str, Any]) -> NodeFlags:
@@ -144,4 +145,5 @@ def checked_options(given: NodeFlags, *, is_joining: bool = True) -> NodeOptions
         skip_check=given.skip_check,
         hours=given.hours,
         stage=given.stage,
+        follow=given.follow,
     )
