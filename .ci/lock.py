@@ -44,7 +44,7 @@ END = "# End of the generated extras.\n"
 
 PLATFORMS = {"linux": ("x86_64-manylinux_2_28", "aarch64-manylinux_2_28"), "darwin": ("aarch64-apple-darwin",)}
 """uv's names of the machines that must be able to install the lock, by ``sys_platform``."""
-PART_OF_TORCH = re.compile(r"(nvidia|cuda)-.*|triton")
+PART_OF_TORCH = re.compile(r"(?!nvidia-ml-py$)(nvidia|cuda)-.*|triton")
 PURE_SOURCES = ("prefetch-generator", "python-baseconv", "rouge-score", "sqlitedict", "varint", "word2number")
 """These have no wheel, and need no compiler. Every other package must have a wheel."""
 OVERRIDES = "python-dateutil>=2.9"

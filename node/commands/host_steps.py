@@ -17,7 +17,7 @@ from atoll.node.hosting import notifying
 from atoll.node.hosting.folder import HostFolder
 from atoll.node.hosting.options import HostOptions
 from atoll.node.hosting.server import serve
-from atoll.node.hosting.service_manager import service_warnings
+from atoll.node.hosting.service_manager import service_warnings, windows_steps
 from atoll.node.hosting.startup.launch import server_for, write_service
 from atoll.node.hosting.startup.new_run import PlanDoesNotFit
 from atoll.node.hosting.startup.steps import ReadyHost, prepared
@@ -148,4 +148,5 @@ def _write_service(ready: ReadyHost, kind: str, terminal: _Terminal) -> None:
             blocks += status.blocks("ADDRESS", key, is_brief=not ready.host.given.call.verbose)
     blocks.append([f"{written.outcome} To start the server:", written.start])
     blocks.append(["It then prints the page's URL and the volunteers' commands:", written.logs])
+    blocks += windows_steps()
     terminal.show_result(fields, paragraphs(blocks))

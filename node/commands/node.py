@@ -129,6 +129,16 @@ def node(
     follow: Annotated[
         bool, option("--follow", "Wait for the owner's next run when this one ends, and join it.", env=True)
     ] = False,
+    give_way: Annotated[
+        bool,
+        device_option(
+            "--give-way", "Pause while another program loads the GPU, and on battery. A CPU node watches the CPU."
+        ),
+    ] = False,
+    pause_for: Annotated[
+        list[str] | None,
+        device_option("--pause-for", "Pause while this program runs. In WSL2 also in Windows; repeatable.", "NAME"),
+    ] = None,
 ) -> int:
     """Join a run and train on this machine.
 
@@ -146,6 +156,8 @@ def node(
       atoll node ADDRESS --listen 31337 --announce home.example.org:31337
 
       atoll node ADDRESS --device-memory 8GiB --max-upload 20Mbit --http 8080
+
+      atoll node ADDRESS --give-way --pause-for blender --follow --service systemd
 
       atoll node ADDRESS --hours 22:00-07:00 --max-traffic 200GB
 
@@ -192,12 +204,14 @@ def node(
         max_traffic=max_traffic,
         precision=precision,
         follow=follow,
+        give_way=give_way,
+        pause_for=pause_for,
     )
     options = replace(checked_options(flags), is_verbose=verbose)
     ctx.obj["state"] = options.state
     if service is not None:
         from atoll.node.hosting.service import write_node_agent, write_user_unit
-        from atoll.node.hosting.service_manager import service_warnings
+        from atoll.node.hosting.service_manager import service_warnings, windows_steps
         from atoll.protocol.wire.address import RunAddress
 
         # The service gets the options that differ from their defaults, but not --service itself.
@@ -212,6 +226,8 @@ def node(
         for message in service_warnings(service):
             print_warning(message)
         typer.echo(f"{written.outcome} Start it with:\n  {written.start}\nFollow it with:\n  {written.logs}")
+        for sentence, *commands in windows_steps():
+            typer.echo("\n  ".join([sentence, *commands]))
         return 0
     from atoll.node.hub.login import expiry_warning
     from atoll.node.runtime.daemon import run_node

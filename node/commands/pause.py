@@ -141,7 +141,7 @@ def _obstacle(folder: Path) -> tuple[str, str]:
         return "not running", ""
     rest = last_event(folder / EVENT_FILE, ["rest", "looking"])
     if rest.get("state"):
-        return str(rest["state"]), str(rest.get("reason"))
+        return str(rest["state"]), str(rest.get("detail") or rest.get("reason"))
     if last_event(folder / EVENT_FILE, ["phase", "looking"]).get("state") == "paused":
         return "paused", "the organiser has paused the run, and the node continues by itself when it is resumed"
     return "resuming", ""

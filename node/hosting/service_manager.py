@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from pathlib import Path
 
+from atoll.node.runtime.own_pc import wsl_startup
+from atoll.node.runtime.own_pc.windows import is_wsl as is_wsl
+
 SYSTEMD_FOLDER = Path("/run/systemd/system")
 """It exists only if systemd has started the system. Containers often have ``systemctl`` without that."""
-WSL_FOLDER = Path("/run/WSL")
 
 
 def service_manager() -> str | None:
@@ -18,9 +19,9 @@ def service_manager() -> str | None:
     return "systemd" if SYSTEMD_FOLDER.is_dir() else None
 
 
-def is_wsl() -> bool:
-    """Return whether this is the Linux inside Windows. ``sudo`` and ``ssh`` drop the variable."""
-    return "WSL_DISTRO_NAME" in os.environ or WSL_FOLDER.is_dir()
+def windows_steps() -> list[list[str]]:
+    """Return what a service in WSL2 needs of Windows, as paragraphs that each have a sentence and its commands."""
+    return wsl_startup.instructions() if is_wsl() else []
 
 
 def service_warnings(kind: str) -> list[str]:
@@ -40,8 +41,8 @@ def service_warnings(kind: str) -> list[str]:
         warnings.append(f"{kind} is not running here, so the printed commands cannot start this service; {fix}")
     if is_wsl():
         warnings.append(
-            "Windows can stop WSL and its services as soon as the last terminal closes, and does not start it at "
-            "boot; keep a terminal of this Linux open"
+            "Windows stops WSL and its services when the last terminal closes, and does not start it at logon; "
+            "run the commands for Windows too"
         )
     elif kind == manager == "launchd":
         warnings.append("launchd runs this service only while you are logged in, so log in after each restart")

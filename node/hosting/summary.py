@@ -34,7 +34,7 @@ from .auto_tuning import TuningStatus
 from .folder import DELEGATION_DAYS, HostFolder
 from .notifying import stored_values
 from .options import ServerOptions
-from .service_manager import is_wsl, service_manager
+from .service_manager import service_manager
 from .tunnel import tunnel_url
 
 URL_PROTOCOL = 8
@@ -255,8 +255,6 @@ class Summary:
         return self.manifest.access.steerable and self.folder.is_delegated() and self.folder.may_pause(self.manifest)
 
     def _how_to_keep_running(self) -> list[str]:
-        if is_wsl():
-            return ["The server stops when this terminal closes. In WSL, even a service needs an open terminal."]
         service = f"atoll host --state {shlex.quote(str(self.folder.path))} --service {service_manager() or 'compose'}"
         return ["The server stops when this terminal closes. To keep it running, stop it and run:", service]
 

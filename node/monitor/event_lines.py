@@ -182,7 +182,7 @@ def _describe_rest(event: dict[str, Any]) -> str:
     if event.get("has_work") and event.get("step") == "freed":
         return f"{RESTS['freed']}; this node stays for the next round, to hand in its last work"
     template = RESTS.get(str(event.get("step")), "")
-    return template.format(event.get("state"), event.get("reason"))
+    return template.format(event.get("state"), event.get("detail") or event.get("reason"))
 
 
 def describe_phase(event: dict[str, Any]) -> str:

@@ -88,7 +88,8 @@ class Waits:
                 self._advance(now)
         elif kind == "rest":
             is_resting = event.get("state") and event.get("step") != "asked"
-            self._rest = f"this node is {event['state']} ({event.get('reason')})" if is_resting else ""
+            reason = event.get("detail") or event.get("reason")
+            self._rest = f"this node is {event['state']} ({reason})" if is_resting else ""
         elif kind in ("ended", "trainer"):
             self._is_restarting = kind == "ended"
         elif kind == "progress":

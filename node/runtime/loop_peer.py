@@ -55,7 +55,9 @@ from atoll.protocol.wire.messages import better
 from .batch_check import BatchCheck
 from .checks.preflight import has_to_compile, prepare
 from .contributors import names_of
+from .duties.stay_awake import stay_awake_while
 from .names import public_name
+from .own_pc.sleep_lock import SleepLock
 from .peer_runner import run_peer, saving_every
 from .session import Session, log_exit, open_chains, started, telling_failure
 from .session_phases import export_base, final_state, follow
@@ -175,11 +177,17 @@ class LoopPeer:
                 await island.change(phase.manifest, phase.number, is_rewind=phase.last_rewind != rewind)
             rewind = phase.last_rewind
 
+        sleep_lock = SleepLock(lambda message: session.event("warning", message=message))
+
+        def is_training() -> bool:
+            return self._peer is None or not self._peer.finished
+
         async def run_phase() -> None:
             await leave_phase()
             async with open_chains(session, (), request.timeout) as (chain,):
                 await run_peer(
-                    chain, island, self._watch_run(island, request.timeout), name=name,
+                    chain, island, self._watch_run(island, request.timeout), stay_awake_while(is_training, sleep_lock),
+                    name=name,
                     export=session.folder / "checkpoints", reachable=not request.client,
                     ask=not request.client and not request.announce, on_head=on_head, on_peer=self._set_peer,
                     keep_every=saving_every(spec.parameters) if request.keep_every is None else request.keep_every,

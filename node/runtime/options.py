@@ -119,6 +119,10 @@ class NodeOptions:
     """Whether to have the router forward the node's port."""
     follow: bool = False
     """Whether to wait for the owner's next run when this one ends, and join it."""
+    give_way: bool = False
+    """Whether to pause while another program loads the node's device, and on battery."""
+    pause_for: tuple[str, ...] = ()
+    """The names of programs that pause the node for as long as they run."""
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,7 @@
-"""The reasons for which a machine's owner lets a node rest: ``atoll pause``, ``--hours`` and ``--max-traffic``."""
+"""The reasons for which a machine's owner lets a node rest.
+
+They are ``atoll pause``, ``--hours``, ``--max-traffic``, ``--give-way`` and ``--pause-for``.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +22,7 @@ if TYPE_CHECKING:
     from atoll.protocol.rules.manifest import Manifest
 
     from .options import NodeOptions
+    from .own_pc.giving_way import GivingWay
     from .rest import Rest
     from .session import Session
 
@@ -27,6 +31,9 @@ TRAFFIC_FILE = "traffic"
 LOOK_EVERY = 0.5
 SAVE_EVERY = 10.0
 BY_OWNER = "its owner has run `atoll pause`; `atoll resume` continues"
+GIVING_WAY = "giving way"
+FOR_OWNER = "it gives way to its owner"
+"""All that the run learns of why a node gives way."""
 MONTHS_KEPT = 12
 
 _read_hours = cache(read_node_hours)
@@ -47,6 +54,7 @@ class OwnerLimits:
         """The most bytes that a roster has asked of this node in this month, in both directions together."""
         self._examined = b""
         """The id of the last commit that was read for it."""
+        self._watch = _watch_of(options)
         if options.max_traffic and _reads_from_hub(session):
             session.event("warning", message="--max-traffic does not count this run's data, which comes from the Hub")
 
@@ -91,6 +99,15 @@ class OwnerLimits:
         reasons = _reasons(self._options, session.manifest, session.folder, used, self._busiest_round)
         for cause, reason in reasons.items():
             self._rest.set(cause, reason)
+        if self._watch is not None:
+            need = self._watch.look()
+            self._rest.set(GIVING_WAY, FOR_OWNER if need else "", detail=need)
+            self._watch.tell_problems(lambda message: session.event("warning", message=message))
+
+    def note_device(self, device: str) -> None:
+        """Watch the load on the device that the trainer has chosen."""
+        if self._watch is not None:
+            self._watch.has_gpu = not device.startswith("cpu")
 
     async def run(self) -> None:
         """Keep looking until cancelled, and save the month's traffic."""
@@ -109,8 +126,19 @@ class OwnerLimits:
 
 def why_resting(options: NodeOptions, manifest: Manifest, folder: Path) -> str:
     """Return why a node that has not joined its run yet would rest now, or an empty string."""
+    watch = _watch_of(options)
+    if watch is not None and watch.look():
+        return FOR_OWNER
     used = _stored_traffic(folder).get(time.strftime("%Y-%m", time.localtime()), 0)
     return next(filter(None, _reasons(options, manifest, folder, used).values()), "")
+
+
+def _watch_of(options: NodeOptions) -> GivingWay | None:
+    if not (options.give_way or options.pause_for):
+        return None
+    from .own_pc.giving_way import shared_watch
+
+    return shared_watch(options.give_way, tuple(options.pause_for), options.device)
 
 
 def _reasons(

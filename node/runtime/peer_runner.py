@@ -31,7 +31,6 @@ from .duties import (
     identity,
     progress,
     reachability,
-    stay_awake,
     unreachable,
 )
 from .duties.divergence import divergence_detector, note_progress
@@ -41,7 +40,7 @@ from .exporter import Exporter, Waiting
 from .options import Finish
 from .session import Session
 
-DUTIES = (progress, forecast, reachability, unreachable, divergence, dropped_packets, stay_awake, identity)
+DUTIES = (progress, forecast, reachability, unreachable, divergence, dropped_packets, identity)
 """What runs beside a peer. All start before it does and end after its last export, and none waits for another."""
 
 OnHead = Callable[[Position, Floats], Coroutine[Any, Any, None]]

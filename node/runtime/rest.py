@@ -62,11 +62,14 @@ class Rest:
         self._look_every = look_every
         self.reasons: dict[str, tuple[str, str]] = {}
         """For each cause, the state to show and a sentence for the user. The oldest is shown."""
+        self._details: dict[str, str] = {}
+        """For each cause, a more exact sentence that stays on this machine."""
         self.obstacle: Obstacle | None = None
         """What keeps the node from training. Unlike a reason, it interrupts no attempt, and stays shown during one."""
         self.has_rested = False
         self._shown = ("", "")
         """The state and the sentence in the last ``rest`` event."""
+        self._shown_detail = ""
         self._step = "over"
         """How far the rest has come: "asked", "freed" (the device), "left" (the rounds), or "over"."""
         self._has_run_ended = False
@@ -82,8 +85,9 @@ class Rest:
         """The state that the node shows while it rests, or else an empty string."""
         return self._shown[0]
 
-    def set(self, cause: str, reason: str, state: str = "paused") -> None:
-        """Rest for ``cause``, or withdraw that cause if ``reason`` is empty."""
+    def set(self, cause: str, reason: str, state: str = "paused", *, detail: str = "") -> None:
+        """Rest for ``cause``, or withdraw that cause if ``reason`` is empty. The run never learns ``detail``."""
+        self._details[cause] = detail
         if reason:
             self.reasons[cause] = state, reason
         else:
@@ -106,17 +110,22 @@ class Rest:
         shown = next(iter(self.reasons.values()), ("", ""))
         if not self.reasons and self.obstacle is not None:
             shown = self.obstacle.lack.value, self.obstacle.public_reason
+        detail = next((self._details[cause] for cause in self.reasons), "")
         if self._has_run_ended:
             shown = ENDED
-        if shown != self._shown:
+            detail = ""
+        if (shown, detail) != (self._shown, self._shown_detail):
             self._shown = shown
+            self._shown_detail = detail
             self._tell("asked" if self._step == "over" else self._step)
             self._changed.pulse()
 
-    def _tell(self, step: str, **fields: bool) -> None:
+    def _tell(self, step: str, **fields: bool | str) -> None:
         """Log a ``rest`` event for this step, or for "over" if no reason is left."""
         self._step = step if self._is_resting else "over"  # A reason may be withdrawn while the trainer is parked.
         state, reason = self._shown
+        if self._shown_detail:
+            fields["detail"] = self._shown_detail
         self._session.event("rest", state=state, reason=reason, step=self._step, **fields)
 
     @contextlib.asynccontextmanager

@@ -31,11 +31,12 @@ from atoll.protocol.wire.address import RunAddress
 from .auditing.duty import NodeDuty
 from .checks.preflight import has_to_compile, prepare
 from .checks.resources import Holdings, check_resources
-from .duties.stay_awake import staying_awake
+from .duties.stay_awake import stay_awake_while
 from .obstacles import MAX_RETRY_DELAY as MAX_RETRY_DELAY
 from .obstacles import RETRY_DELAY as RETRY_DELAY
 from .obstacles import Obstacle, keep_trying, obstacle_of, outlasting
 from .options import Encode, Finish, NodeOptions
+from .own_pc.sleep_lock import SleepLock
 from .owner_limits import OwnerLimits
 from .peer_runner import run_peer, saving_every
 from .rest import Rest, Resting
@@ -85,6 +86,8 @@ class TrainingNode:
         self._trained_in: bytes | None = None
         """The id of the last phase in which a peer of this process ran."""
         self.rest = Rest(session)
+        self._limits = OwnerLimits(session, options, self.rest)
+        self._sleep_lock = SleepLock(lambda message: session.event("warning", message=message))
         self._duty = NodeDuty(session, self.rest, self._keeper, self._data)
         session.auditing = self._duty.attending
         self._check_options()
@@ -95,11 +98,10 @@ class TrainingNode:
 
     async def run(self) -> None:
         """Train until the run has finished or is stopped, or a signal arrives. Raises AtollError."""
-        limits = OwnerLimits(self._session, self._options, self.rest)
         task = asyncio.current_task()
         assert task is not None
-        limits.look()
-        looking = asyncio.create_task(limits.run())
+        self._limits.look()
+        looking = asyncio.create_task(self._limits.run())
         try:
             with on_signals(task.cancel):  # type: ignore[arg-type]
                 await follow(self._session, self._enter_phase, self._on_idle)
@@ -164,8 +166,14 @@ class TrainingNode:
     ) -> None:
         """Load a chain inside the context ``loading``, and run its peer until it stops."""
         whole = self._session
+        peers: list[Peer] = []
+
+        def is_working() -> bool:
+            return not self.rest.state and not any(peer.finished for peer in peers)
+
         async with contextlib.AsyncExitStack() as stack:
-            with self._outlasting(), staying_awake(lambda message: whole.event("warning", message=message)):
+            stack.callback(asyncio.create_task(stay_awake_while(is_working, self._sleep_lock)).cancel)
+            with self._outlasting():
                 async with self.rest.interrupting(), loading:
                     chain, trainer = await self._load(stack, index, options)
             feed = self._data.feed
@@ -177,6 +185,7 @@ class TrainingNode:
                 # A round that overlaps training must leave the trainer's cores alone.
                 whole.transport.use_threads(min(cores() - trainer.threads, 2))
             remember_device(chain.folder, trainer.device)
+            self._limits.note_device(trainer.device)
             if self._trained_in is None:
                 started(whole, self._name, trainer.device)
             self._trained_in = whole.manifest.run_id
@@ -189,6 +198,7 @@ class TrainingNode:
             def attend(peer: Peer) -> None:
                 """Have the peer leave its chain as soon as the node may rest."""
                 nonlocal attending
+                peers.append(peer)
                 attending = asyncio.create_task(self.rest.attend(peer, self._keeper, options.finish))
                 attending.add_done_callback(lambda _: peer.leave_to_rest())
                 stack.callback(attending.cancel)

@@ -17,9 +17,9 @@ import runpy
 
 runpy.run_path({file!r})["hide"](setattr, delattr)
 
-from atoll.node.runtime.duties import stay_awake
+from atoll.node.runtime.own_pc import sleep_lock
 
-stay_awake.CAFFEINATE = {caffeinate!r}
+sleep_lock.CAFFEINATE = {caffeinate!r}
 """
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
-from pathlib import Path
+from pathlib import Path, PureWindowsPath
 from typing import TYPE_CHECKING, Any, Literal
 
 from atoll.monitoring.attendance.hours import read_node_hours
@@ -65,6 +65,8 @@ class NodeFlags:
     max_traffic: float | None
     precision: Precision | Literal["auto"]
     follow: bool
+    give_way: bool
+    pause_for: list[str] | None
 
     @classmethod
     def named(cls, arguments: Mapping[str, Any]) -> NodeFlags:
@@ -95,6 +97,8 @@ def checked_options(given: NodeFlags, *, is_joining: bool = True) -> NodeOptions
         print_warning(f"--hours: {doubt}")
     if world.is_member and (given.hours or given.max_traffic):
         raise UsageError("--hours and --max-traffic apply to all machines of a node; give them with --node-rank 0")
+    if world.is_member and (given.give_way or given.pause_for):
+        raise UsageError("--give-way and --pause-for can watch only machine 0 of a node; give them with --node-rank 0")
     for flag, places in (("--listen", given.listen), ("--announce", given.announce)):
         if given.client and places:
             raise UsageError(
@@ -146,4 +150,15 @@ def checked_options(given: NodeFlags, *, is_joining: bool = True) -> NodeOptions
         hours=given.hours,
         stage=given.stage,
         follow=given.follow,
+        give_way=given.give_way,
+        pause_for=_program_names(given.pause_for or []),
     )
+
+
+def _program_names(values: list[str]) -> tuple[str, ...]:
+    """Return the names in the values of ``--pause-for``, each of which may list several with commas."""
+    names = tuple(name.strip() for value in values for name in value.split(","))
+    for name in names:
+        if not PureWindowsPath(name).name or not name.isprintable() or "*" in name:
+            raise UsageError(f"--pause-for needs a program's whole name, such as blender or game.exe, not {name!r}")
+    return names

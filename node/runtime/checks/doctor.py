@@ -70,6 +70,7 @@ from ..session import IDENTITY_FILE, MANIFEST_FILE, data_of
 from .arrangement import examine_cards
 from .benchmark import Benchmark
 from .benchmark import benchmark as run_benchmark
+from .own_pc import check_own_pc
 from .packets import check_packets
 from .peer_files import FileCheck
 from .preflight import has_to_compile, prepare
@@ -202,6 +203,8 @@ async def examine(
         _check_without_run(folder, report)
     if unsharded is not None and not is_box:
         report.add(unsharded)
+    for finding in await aside(partial(check_own_pc, options, has_gpu=bool(cards))):
+        report.add(finding)
     kernels = folder if nearest_existing(folder) == folder.absolute() else None
     await _check_arithmetic(kernels, report)
     if cards and not may_use_cards:

@@ -1,35 +1,47 @@
-"""Keeps a Mac from going to sleep, which it does when nobody uses it, however busy it is."""
+"""Keeps the computer awake while a node trains, unless it runs on its battery."""
 
 import asyncio
 import contextlib
-import os
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 
-from . import Running
+from atoll.protocol.base.shutdown import aside
 
-CAFFEINATE = "/usr/bin/caffeinate" if sys.platform == "darwin" else None
-LOOK_EVERY = 1.0
+from ..own_pc import sleep_lock
+from ..own_pc.power import is_on_battery
+from ..own_pc.sleep_lock import SleepLock
+
+LOOK_EVERY = 2.0
 
 
 @contextlib.contextmanager
 def staying_awake(on_warning: Callable[[str], None]) -> Iterator[None]:
-    """Prevent idle sleep within the block, on macOS. The display may still sleep."""
-    with contextlib.ExitStack() as stack:
-        if CAFFEINATE is not None:
-            # With -w, it also ends if this process is killed.
-            command = [CAFFEINATE, "-i", "-w", str(os.getpid())]
-            try:
-                process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.DEVNULL))
-                stack.callback(process.kill)
-            except OSError as error:
-                on_warning(f"cannot run {CAFFEINATE} ({error.strerror}); turn off this Mac's sleep in System Settings")
+    """Prevent idle sleep within the block, on macOS. A server uses this."""
+    lock = SleepLock(on_warning)
+    try:
+        if sleep_lock.CAFFEINATE is not None:
+            lock.hold()
         yield
+    finally:
+        lock.release()
 
 
-async def run(running: Running) -> None:
-    if running.is_training:
-        with staying_awake(running.warn):
-            while CAFFEINATE is not None and not running.peer.finished:  # noqa: ASYNC110 - the condition has no event
-                await asyncio.sleep(LOOK_EVERY)
+async def stay_awake_while(is_working: Callable[[], bool], lock: SleepLock) -> None:
+    """Hold ``lock`` whenever the node works and has mains power, until cancelled."""
+    if not sleep_lock.ways():
+        return
+    try:
+        while True:
+            if is_working() and not await _may_be_unplugged():
+                lock.hold()
+            else:
+                lock.release()
+            await asyncio.sleep(LOOK_EVERY)
+    finally:
+        lock.release()
+
+
+async def _may_be_unplugged() -> bool:
+    try:
+        return await aside(is_on_battery)
+    except (OSError, RuntimeError):  # The firmware has failed, or the machine has no thread to spare.
+        return True

@@ -62,6 +62,6 @@ def load_options(text: str) -> NodeOptions:
     given = json.loads(text)
     data = given["data"]
     given["data"] = [Path(path) for path in data] if isinstance(data, list) else data and Path(data)
-    given |= {name: tuple(given[name]) for name in ("listen", "announce", "val_data")}
+    given |= {name: tuple(given[name]) for name in ("listen", "announce", "val_data", "pause_for")}
     given |= {"state": Path(given["state"]), "caps": Caps(**given["caps"])}
     return NodeOptions(**given | {"finish": Finish(given["finish"]), "offload": Offload(given["offload"])})

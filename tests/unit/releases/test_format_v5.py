@@ -184,7 +184,7 @@ def test_a_paused_node_stays_paused_and_keeps_the_traffic_of_its_month(atoll, ma
         event=lambda *_, **__: None,
     )
     # The node has counted 511,872 bytes in December 2026.
-    options = SimpleNamespace(hours=None, max_traffic=511_872, box_size=1)
+    options = SimpleNamespace(hours=None, max_traffic=511_872, box_size=1, give_way=False, pause_for=())
     rest = Rest(session)
     limits = owner_limits.OwnerLimits(session, options, rest)
     limits.look()

@@ -12,6 +12,7 @@ import pytest
 
 from atoll.__main__ import run
 from atoll.node.hosting import launchd, service_manager
+from atoll.node.runtime.own_pc import windows
 from atoll.protocol.wire.identity import Ed25519Signer
 
 ADDRESS = f"atoll:{'ab' * 32}@/ip4/127.0.0.1/tcp/9/p2p/{Ed25519Signer.from_seed(bytes(32)).peer_id}"
@@ -31,7 +32,7 @@ def machine(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     monkeypatch.delenv("WSL_DISTRO_NAME", raising=False)
     monkeypatch.setattr(service_manager, "SYSTEMD_FOLDER", tmp_path / "has-systemd")
-    monkeypatch.setattr(service_manager, "WSL_FOLDER", tmp_path / "has-wsl")
+    monkeypatch.setattr(windows, "WSL_FOLDER", tmp_path / "has-wsl")
     return machine
 
 

@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 from atoll.node.runtime.duties import stay_awake
+from atoll.node.runtime.own_pc import sleep_lock
 from atoll.protocol.base.file_lock import Claim, FileLock, LockHeld, is_locked
 from atoll.protocol.base.host_limits import available_memory
 from atoll.protocol.libp2p.peers import packet_size
@@ -56,21 +57,17 @@ def test_a_claim_whose_process_may_be_another_one_is_named(tmp_path):
     assert f"delete {claim}" in held.value.advice
 
 
-def test_a_mac_stays_awake_until_the_run_is_over(tmp_path, monkeypatch):
-    monkeypatch.setattr(stay_awake, "CAFFEINATE", like_a_mac.fake_caffeinate(tmp_path))
-    monkeypatch.setattr(stay_awake, "LOOK_EVERY", 0.0)
-
-    class Peer:
-        finished = property(lambda _: until("caffeinate", lambda: like_a_mac.caffeinate_calls(tmp_path), 30))
-
-    asyncio.run(stay_awake.run(SimpleNamespace(is_training=True, peer=Peer(), warn=pytest.fail)))
+def test_a_server_keeps_a_mac_awake_while_it_runs(tmp_path, monkeypatch):
+    monkeypatch.setattr(sleep_lock, "CAFFEINATE", like_a_mac.fake_caffeinate(tmp_path))
+    with stay_awake.staying_awake(pytest.fail):
+        until("caffeinate", lambda: like_a_mac.caffeinate_calls(tmp_path), 30)
     ((pid, words),) = like_a_mac.caffeinate_calls(tmp_path).items()
     assert words == ["-i", "-w", str(os.getpid())]
     assert not psutil.pid_exists(pid)
 
 
 def test_a_mac_that_cannot_be_kept_awake_gets_a_warning(tmp_path, monkeypatch):
-    monkeypatch.setattr(stay_awake, "CAFFEINATE", str(tmp_path / "missing"))
+    monkeypatch.setattr(sleep_lock, "CAFFEINATE", str(tmp_path / "missing"))
     warnings = []
     with stay_awake.staying_awake(warnings.append):
         assert "System Settings" in warnings[0]

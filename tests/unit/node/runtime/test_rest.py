@@ -17,6 +17,7 @@ from atoll.node.monitor.console import ConsoleEcho, LogStyle
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.runtime import owner_limits
 from atoll.node.runtime.options import NodeOptions
+from atoll.node.runtime.own_pc.giving_way import GivingWay
 from atoll.node.runtime.owner_limits import OwnerLimits
 from atoll.node.runtime.rest import Rest, Resting
 from atoll.protocol.base.errors import UsageError
@@ -302,3 +303,17 @@ def test_status_finds_the_local_nodes_and_says_which_run_has_finished(tmp_path, 
     assert ("the run has finished" in first, "the run has finished" in second) == (True, False)
     assert run(["status", "--json"]) == 0
     assert [node["finished"] for node in json.loads(capsys.readouterr().out)["nodes"].values()] == [True, False]
+
+
+def test_only_this_machine_learns_for_which_program_a_node_rests(start, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(GivingWay, "look", lambda self: "secret.exe is running")
+    node = start(pause_for=("secret.exe",))
+    node.limits.look()
+    (event,) = node.events
+    assert [key for key, value in event.items() if "secret" in value] == ["detail"]
+    assert owner_limits.why_resting(node.limits._options, node.session.manifest, tmp_path) == event["reason"]
+    log_in(tmp_path / "node", {"event": "rest"} | event)
+    monkeypatch.setattr("atoll.protocol.base.file_lock.is_locked", lambda path: True)
+    for command in ("status", "resume"):
+        assert run([command, "--state", str(tmp_path / "node")]) == 0
+        assert "paused: secret.exe is running" in capsys.readouterr().out

@@ -1,0 +1,114 @@
+"""Simulates a run of two weeks whose volunteers also use their PCs: ``python -m bench.volunteers.interruptions``.
+
+The plan is that of ``atoll host --preset 150m --nodes 12 --days 14``, at its real scale. A case is a list of
+conditions, such as ``interrupted+churn``:
+
+- ``interrupted``: every node rests for 20 minutes in each hour, beginning at a minute of its own.
+- ``together``: all nodes rest in the same 20 minutes.
+- ``churn``: one node leaves or fails in about every second round, for a third of a round to four rounds.
+- ``slow``: a third of the links are ten times slower.
+
+The shares cover the time in which a node runs and may train. A trainer needs a minute to start after each rest, which
+counts as ``behind``. The exit code is 1 if the case ``interrupted`` merges less than 90 %.
+"""
+
+from __future__ import annotations
+
+import argparse
+import random
+import statistics
+import sys
+from dataclasses import replace
+from itertools import takewhile
+from unittest import mock
+
+from tests.churn.options import parse
+from tests.churn.scenarios import ORDINARY_BACK, ORDINARY_EVERY, Card, Scenario, World, with_slow_third, world_of
+from tests.churn.trial import ScenarioTrial
+from tests.simulated import resting
+from tests.simulated.schedules import ORDINARY, draw_schedule
+
+from ..support.common import Row, table
+
+CASES = ("steady", "interrupted", "together", "churn", "slow", "churn+slow", "interrupted+churn+slow")
+CARDS = (Card("rtx3090"),) * 12
+VOCABULARY = "model.vocab=49152"
+"""That of the default tokenizer, which the plan would otherwise have to download."""
+HOUR = 3600.0
+INTERRUPTION = 1200.0
+TRAINER_START = 60.0
+TARGET = 0.9
+KINDS = ("merged", "behind", "paused", "partial", "clipped", "lost")
+COLUMNS = [
+    ("case", "case", "s"),
+    ("minutes", "minutes in a round", ".1f"),
+    *((kind, kind, ".1%") for kind in KINDS),
+    ("worst", "merged in the worst seed", ".1%"),
+]
+
+
+def world_with(conditions: list[str], seed: int, rounds: int) -> World:
+    cards = with_slow_third(CARDS) if "slow" in conditions else CARDS
+    world = world_of(Scenario("", {"preset": "150m", "days": 14.0}, CARDS, cards), rounds, (VOCABULARY,))
+    if "churn" not in conditions:
+        return world
+    length = world.round_seconds
+    # The end of a fault of the kind "leave" would also end an interruption.
+    kinds = [kind for kind in ORDINARY if kind != "leave" or "interrupted" not in conditions]
+    back = ORDINARY_BACK[0] * length, ORDINARY_BACK[1] * length
+    faults = draw_schedule(
+        list(world.machines.hosts), seed, kinds=kinds, every=ORDINARY_EVERY * length, back=back, down=len(cards) // 3
+    )
+    return replace(world, faults=tuple(takewhile(lambda fault: fault.at < rounds * length, faults)))
+
+
+def interrupt_hourly(trial: ScenarioTrial, name: str, start: float) -> None:
+    loop = trial.swarm.network.loop
+
+    def begin() -> None:
+        trial.swarm.pause(name, "its owner is using the computer")
+        loop.kernel_at(loop.time() + INTERRUPTION, trial.swarm.pause, name, "")
+        loop.kernel_at(loop.time() + HOUR, begin)
+
+    loop.kernel_at(start, begin)
+
+
+def simulate(case: str, seed: int, rounds: int) -> Row:
+    conditions = case.split("+")
+    world = world_with(conditions, seed, rounds)
+    trial = ScenarioTrial(parse(["--scenario", "150m"]), seed, world)  # The scenario only selects the world's faults.
+    rng = random.Random(f"interruptions {seed}")
+    common_start = rng.uniform(0, HOUR)
+    for name in world.machines.hosts:
+        if "together" in conditions:
+            interrupt_hourly(trial, name, common_start)
+        elif "interrupted" in conditions:
+            interrupt_hourly(trial, name, rng.uniform(0, HOUR))
+    with mock.patch.object(resting, "START", TRAINER_START):
+        result = trial.run()
+    print(
+        f"{case}, seed {seed}: {result.scores.present['merged']:.1%}", *result.violations, sep="\n  ", file=sys.stderr
+    )
+    return {"minutes": world.round_seconds / 60, **result.scores.present}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m bench.volunteers.interruptions", description=__doc__)
+    parser.add_argument("cases", nargs="*", metavar="CASE", help=f"any of {', '.join(CASES)}; by default all")
+    parser.add_argument("--rounds", type=int, default=10)
+    parser.add_argument("--seeds", type=int, default=1)
+    options = parser.parse_args()
+    for case in options.cases:
+        if case not in CASES:
+            parser.error(f"there is no case {case}; the cases are {', '.join(CASES)}")
+    rows = []
+    for case in options.cases or CASES:
+        found = [simulate(case, seed, options.rounds) for seed in range(options.seeds)]
+        means = {key: statistics.fmean(row[key] for row in found) for key in found[0]}
+        rows.append({"case": case, "worst": min(row["merged"] for row in found), **means})
+    print(table(rows, COLUMNS))
+    return int(any(row["merged"] < TARGET for row in rows if row["case"] == "interrupted"))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,132 @@
+"""The other programs of this machine: which ones run, and how much of the CPU they use."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from pathlib import PureWindowsPath
+
+import psutil
+
+from atoll.protocol.base.printable import printable
+
+COMPOSITORS = frozenset({
+    "cinnamon", "compiz", "cosmic-comp", "gala", "gnome-shell", "hyprland", "kwin", "kwin_wayland", "kwin_x11", "labwc",
+    "marco", "mutter", "niri", "picom", "plasmashell", "river", "sway", "wayfire", "weston", "windowserver", "x",
+    "xfwm4", "xorg", "xwayland",
+})  # fmt: skip
+"""The programs that draw a desktop. They also work while nobody is there."""
+LOOP_PEER = "atoll.node.runtime.loop_peer"
+"""The module whose parent is a user's own training loop, and so a node."""
+BUSY_CORES = 0.8
+"""The cores that other programs must use together. One busy thread reaches it."""
+BUSY_SHARE = 0.25
+"""The share of all cores that is enough on a small machine, where the trainer leaves a program less than a core."""
+MAX_NAME = 60
+
+
+def plain_name(program: str) -> str:
+    """Return a program's name without its folder, its case and ``.exe``. Both kinds of slash separate folders."""
+    return PureWindowsPath(program).name.casefold().removesuffix(".exe")
+
+
+def running(names: Sequence[str]) -> str:
+    """Return a sentence about the first of these programs that is running, or an empty string."""
+    wanted = {plain_name(name): name for name in names}
+    for pid in psutil.pids():
+        with contextlib.suppress(psutil.Error):
+            process = psutil.Process(pid)
+            # Linux cuts a name to 15 characters, and a game under Proton may replace it by that of a thread.
+            matches = wanted.keys() & map(plain_name, [process.name(), *_arguments(process)[:1]])
+            if matches and process.status() != psutil.STATUS_ZOMBIE and not _is_atolls(process, _roots()):
+                return f"{wanted[min(matches)]} is running"
+    return ""
+
+
+def foreign_loads(loads: Mapping[int, float]) -> Counter[str]:
+    """Add up loads by process id under their programs' names, without atoll, compositors and unknown processes."""
+    by_name: Counter[str] = Counter()
+    roots = _roots()
+    for pid, load in loads.items():
+        with contextlib.suppress(psutil.Error):
+            process = psutil.Process(pid)
+            name = process.name()
+            is_kernel = not _arguments(process) and process.ppid() in (0, 2)  # On Linux, 2 starts the kernel's threads.
+            if not (is_kernel or plain_name(name) in COMPOSITORS or _is_atolls(process, roots)):
+                by_name[printable(name, MAX_NAME)] += load  # type: ignore[assignment]
+    return by_name
+
+
+def is_below_this_process(pid: int) -> bool:
+    with contextlib.suppress(psutil.Error):
+        return any(parent.pid == os.getpid() for parent in psutil.Process(pid).parents())
+    return False
+
+
+def _arguments(process: psutil.Process) -> list[str]:
+    try:
+        return process.cmdline()
+    except psutil.Error:
+        return []
+
+
+def _roots() -> set[int]:
+    """Return this process, every other command of atoll, and the users' own training loops."""
+    roots = {os.getpid()}
+    for pid in psutil.pids():
+        with contextlib.suppress(psutil.Error):
+            process = psutil.Process(pid)
+            arguments = _arguments(process)
+            if _starts_atoll(arguments):
+                roots.add(process.ppid() if LOOP_PEER in arguments else pid)
+    return roots
+
+
+def _is_atolls(process: psutil.Process, roots: set[int]) -> bool:
+    return any(member.pid in roots for member in (process, *process.parents()))
+
+
+def _starts_atoll(arguments: Sequence[str]) -> bool:
+    """Return whether a command line is like ``python -P -m atoll.node.x`` or ``python ~/.local/bin/atoll node``."""
+    if not arguments or not plain_name(arguments[0]).startswith("python"):
+        return False
+    target = next((word for word in arguments[1:] if not word.startswith("-")), "")
+    return os.path.basename(target) == "atoll" or target.startswith("atoll.")
+
+
+class CpuLoad:
+    """Measures what other programs use of the CPU between two readings."""
+
+    def __init__(self) -> None:
+        self._seconds: dict[int, float] = {}
+        self._read_at = 0.0
+
+    def read(self) -> str:
+        """Return a sentence about the busiest program if all together are busy, or else an empty string."""
+        now = time.monotonic()
+        seconds = _cpu_seconds()
+        elapsed = now - self._read_at
+        # A process that is new since the last reading has used all its time since then.
+        cores = {pid: (total - self._seconds.get(pid, 0.0)) / elapsed for pid, total in seconds.items()}
+        is_first = not self._seconds
+        self._seconds = seconds
+        self._read_at = now
+        if is_first:
+            return ""
+        loads = foreign_loads({pid: used for pid, used in cores.items() if used > 0.02})
+        if loads.total() < min(BUSY_CORES, BUSY_SHARE * (os.cpu_count() or 1)):
+            return ""
+        return f"{loads.most_common(1)[0][0]} is using the CPU"
+
+
+def _cpu_seconds() -> dict[int, float]:
+    """Return each process's CPU time. It includes its ended children, because a build's compilers live briefly."""
+    seconds = {}
+    for pid in psutil.pids():
+        with contextlib.suppress(psutil.Error):
+            times = psutil.Process(pid).cpu_times()
+            seconds[pid] = times.user + times.system + times.children_user + times.children_system
+    return seconds

@@ -1,0 +1,114 @@
+"""A node keeps Linux and Windows awake, and its service keeps WSL2 running."""
+
+from __future__ import annotations
+
+import asyncio
+import getpass
+import os
+import subprocess
+
+import pytest
+
+from atoll.__main__ import run
+from atoll.node.runtime.checks import own_pc
+from atoll.node.runtime.duties import stay_awake
+from atoll.node.runtime.options import NodeOptions
+from atoll.node.runtime.own_pc import sleep_lock, windows, wsl_startup
+from atoll.node.runtime.own_pc.sleep_lock import SleepLock
+from atoll.protocol.wire.identity import Ed25519Signer
+from tests.real import leaks
+from tests.real.harness import until
+from tests.support.programs import script
+
+ADDRESS = f"atoll:{'ab' * 32}@/ip4/127.0.0.1/tcp/9/p2p/{Ed25519Signer.from_seed(bytes(32)).peer_id}"
+HOLD = 'echo "$$ $1" >>"$HOME/held"; exec cat'
+REFUSE_SLEEP = 'case $1 in *sleep) echo "Failed to inhibit: Access denied" >&2; exit 1;; esac; '
+
+
+@pytest.fixture(autouse=True)
+def machine(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}:/usr/bin:/bin")
+    monkeypatch.delenv("WSL_DISTRO_NAME", raising=False)
+    monkeypatch.setattr(windows, "WSL_FOLDER", tmp_path / "wsl")
+    monkeypatch.setattr(windows, "SYSTEM_FOLDER", tmp_path / "System 32")
+    monkeypatch.setattr(sleep_lock, "CAFFEINATE", None)
+    monkeypatch.setattr(sleep_lock, "LOGIND_FOLDER", tmp_path)
+    monkeypatch.setattr(sleep_lock, "DISPLAY_MANAGER", tmp_path / "desktop")
+    monkeypatch.setattr(own_pc, "LINGER_FOLDER", tmp_path)
+    monkeypatch.setattr(own_pc, "SYSTEM_UNITS", tmp_path / "system")
+
+
+def held(folder):
+    """Return the first argument of each program that holds a lock now."""
+    lines = (folder / "held").read_text().splitlines() if (folder / "held").exists() else []
+    return [word for pid, word in map(str.split, lines) if leaks.alive(int(pid))]
+
+
+@pytest.mark.parametrize(("is_wsl", "argument"), [(False, "--what=idle:sleep"), (True, "-NoProfile")])
+def test_the_machine_is_awake_only_while_the_node_works_on_mains_power(tmp_path, monkeypatch, is_wsl, argument):
+    script(tmp_path / "bin" / "systemd-inhibit", HOLD)
+    script(windows.SYSTEM_FOLDER / windows.POWERSHELL, HOLD)
+    if is_wsl:
+        windows.WSL_FOLDER.mkdir()
+    now = {}
+    monkeypatch.setattr(stay_awake, "LOOK_EVERY", 0.01)
+    monkeypatch.setattr(stay_awake, "is_on_battery", lambda: now["is_unplugged"])
+
+    async def main():
+        task = asyncio.create_task(stay_awake.stay_awake_while(lambda: now["is_working"], SleepLock(pytest.fail)))
+        for is_working, is_unplugged in [(True, False), (True, True), (True, False), (False, False), (True, False)]:
+            now.update(is_working=is_working, is_unplugged=is_unplugged)
+            expected = [argument] if is_working and not is_unplugged else []
+            await asyncio.to_thread(until, f"the lock for {now}", lambda: held(tmp_path) == expected, 30)  # noqa: B023
+        task.cancel()
+        await asyncio.wait([task])
+
+    asyncio.run(main())
+    assert held(tmp_path) == []
+
+
+@pytest.mark.parametrize("has_desktop", [True, False])
+def test_a_refusal_is_told_once_where_the_weaker_lock_is_not_enough(tmp_path, has_desktop):
+    script(tmp_path / "bin" / "systemd-inhibit", REFUSE_SLEEP + HOLD)
+    if has_desktop:
+        (tmp_path / "desktop").touch()
+    warnings = []
+    lock = SleepLock(warnings.append)
+    for _ in range(2):
+        until("the weaker lock", lambda: lock.hold() or held(tmp_path) == ["--what=idle"], 30)
+        lock.release()
+    (finding,) = own_pc.check_own_pc(NodeOptions(""), has_gpu=False)
+    assert warnings == ([str(finding)] if has_desktop else [])
+    assert ("(Failed to inhibit: Access denied); turn off automatic suspend" in str(finding)) == has_desktop
+
+
+def test_the_printed_commands_give_windows_what_the_doctor_misses_and_can_be_undone(tmp_path, monkeypatch, capsys):
+    windows.WSL_FOLDER.mkdir()
+    script(tmp_path / "bin" / "wslpath", r"printf '%s\n' '\\wsl.localhost\Ubuntu-24.04\'")
+    registry = 'case $1 in add) printf %s "$7" >"$HOME/$4";; query) test -e "$HOME/$4";; delete) rm "$HOME/$4";; esac'
+    script(windows.SYSTEM_FOLDER / "reg.exe", registry)
+    script(windows.SYSTEM_FOLDER / windows.POWERSHELL, 'printf %s "$3" >"$HOME/started"')
+    monkeypatch.setattr(wsl_startup, "is_kept_running", lambda: "wsl.exe" in (tmp_path / "started").read_text())
+
+    def findings():
+        return [one for one in own_pc.check_own_pc(NodeOptions(""), has_gpu=False) if one.check == "service"]
+
+    assert [finding.status for finding in findings()] == ["skipped"]
+    assert run(["node", ADDRESS, "--give-way", "--pause-for", "a b,c", "--service", "systemd"]) == 0
+    add, start, remove = [line.strip() for line in capsys.readouterr().out.splitlines() if ".exe" in line]
+    (unit,) = tmp_path.glob("systemd/user/*.service")
+    assert '"--give-way" "--pause-for=a b,c"' in unit.read_text()
+    (unit.parent / "default.target.wants").mkdir()
+    os.link(unit, unit.parent / "default.target.wants" / unit.name)
+    assert [finding.fix for finding in findings()] == ["run `sudo loginctl enable-linger $USER`", add, start]
+
+    (tmp_path / getpass.getuser()).touch()
+    subprocess.run(f"{add} && {start}", shell=True, check=True)
+    started = (tmp_path / "started").read_text()
+    assert "wsl.exe '-d Ubuntu-24.04 --exec flock" in started
+    assert (tmp_path / "atoll-Ubuntu-24.04").read_text().endswith(started)
+    assert [finding.status for finding in own_pc._check_wsl_service()] == ["ok"]
+    subprocess.run(remove, shell=True, check=True)
+    assert [finding.fix for finding in own_pc._check_wsl_service()] == [add]
