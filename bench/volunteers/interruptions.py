@@ -9,7 +9,7 @@ conditions, such as ``interrupted+churn``:
 - ``slow``: a third of the links are ten times slower.
 
 The shares cover the time in which a node runs and may train. A trainer needs a minute to start after each rest, which
-counts as ``behind``. The exit code is 1 if the case ``interrupted`` merges less than 90 %.
+counts as ``starting``. The exit code is 1 if the case ``interrupted`` merges less than 90 %.
 """
 
 from __future__ import annotations
@@ -20,12 +20,10 @@ import statistics
 import sys
 from dataclasses import replace
 from itertools import takewhile
-from unittest import mock
 
 from tests.churn.options import parse
 from tests.churn.scenarios import ORDINARY_BACK, ORDINARY_EVERY, Card, Scenario, World, with_slow_third, world_of
 from tests.churn.trial import ScenarioTrial
-from tests.simulated import resting
 from tests.simulated.schedules import ORDINARY, draw_schedule
 
 from ..support.common import Row, table
@@ -38,7 +36,7 @@ HOUR = 3600.0
 INTERRUPTION = 1200.0
 TRAINER_START = 60.0
 TARGET = 0.9
-KINDS = ("merged", "behind", "paused", "partial", "clipped", "lost")
+KINDS = ("merged", "starting", "behind", "paused", "partial", "clipped", "lost")
 COLUMNS = [
     ("case", "case", "s"),
     ("minutes", "minutes in a round", ".1f"),
@@ -47,9 +45,9 @@ COLUMNS = [
 ]
 
 
-def world_with(conditions: list[str], seed: int, rounds: int) -> World:
+def world_with(conditions: list[str], seed: int, rounds: int, settings: list[str]) -> World:
     cards = with_slow_third(CARDS) if "slow" in conditions else CARDS
-    world = world_of(Scenario("", {"preset": "150m", "days": 14.0}, CARDS, cards), rounds, (VOCABULARY,))
+    world = world_of(Scenario("", {"preset": "150m", "days": 14.0}, CARDS, cards), rounds, (VOCABULARY, *settings))
     if "churn" not in conditions:
         return world
     length = world.round_seconds
@@ -67,15 +65,15 @@ def interrupt_hourly(trial: ScenarioTrial, name: str, start: float) -> None:
 
     def begin() -> None:
         trial.swarm.pause(name, "its owner is using the computer")
-        loop.kernel_at(loop.time() + INTERRUPTION, trial.swarm.pause, name, "")
+        loop.kernel_at(loop.time() + INTERRUPTION + TRAINER_START, trial.swarm.pause, name, "")
         loop.kernel_at(loop.time() + HOUR, begin)
 
     loop.kernel_at(start, begin)
 
 
-def simulate(case: str, seed: int, rounds: int) -> Row:
+def simulate(case: str, seed: int, rounds: int, settings: list[str]) -> Row:
     conditions = case.split("+")
-    world = world_with(conditions, seed, rounds)
+    world = world_with(conditions, seed, rounds, settings)
     trial = ScenarioTrial(parse(["--scenario", "150m"]), seed, world)  # The scenario only selects the world's faults.
     rng = random.Random(f"interruptions {seed}")
     common_start = rng.uniform(0, HOUR)
@@ -84,26 +82,27 @@ def simulate(case: str, seed: int, rounds: int) -> Row:
             interrupt_hourly(trial, name, common_start)
         elif "interrupted" in conditions:
             interrupt_hourly(trial, name, rng.uniform(0, HOUR))
-    with mock.patch.object(resting, "START", TRAINER_START):
-        result = trial.run()
-    print(
-        f"{case}, seed {seed}: {result.scores.present['merged']:.1%}", *result.violations, sep="\n  ", file=sys.stderr
-    )
-    return {"minutes": world.round_seconds / 60, **result.scores.present}
+    result = trial.run()
+    # The ledger leaves out the trainer's start, because it is simulated as a part of the rest.
+    starting = TRAINER_START / (HOUR - INTERRUPTION) if {"together", "interrupted"} & set(conditions) else 0.0
+    shares = {kind: share * (1 - starting) for kind, share in result.scores.present.items()}
+    print(f"{case}, seed {seed}: {shares['merged']:.1%}", *result.violations, sep="\n  ", file=sys.stderr)
+    return {"minutes": world.round_seconds / 60, "starting": starting, **shares}
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.volunteers.interruptions", description=__doc__)
     parser.add_argument("cases", nargs="*", metavar="CASE", help=f"any of {', '.join(CASES)}; by default all")
-    parser.add_argument("--rounds", type=int, default=10)
+    parser.add_argument("--rounds", type=int, default=8)
     parser.add_argument("--seeds", type=int, default=1)
+    parser.add_argument("--set", action="append", default=[], metavar="FIELD=VALUE", help="a setting of the plan")
     options = parser.parse_args()
     for case in options.cases:
         if case not in CASES:
             parser.error(f"there is no case {case}; the cases are {', '.join(CASES)}")
     rows = []
     for case in options.cases or CASES:
-        found = [simulate(case, seed, options.rounds) for seed in range(options.seeds)]
+        found = [simulate(case, seed, options.rounds, options.set) for seed in range(options.seeds)]
         means = {key: statistics.fmean(row[key] for row in found) for key in found[0]}
         rows.append({"case": case, "worst": min(row["merged"] for row in found), **means})
     print(table(rows, COLUMNS))

@@ -67,6 +67,8 @@ class Rest:
         self.obstacle: Obstacle | None = None
         """What keeps the node from training. Unlike a reason, it interrupts no attempt, and stays shown during one."""
         self.has_rested = False
+        self._is_returning = False
+        """Whether the node has left the rounds for its owner, and no peer has started since."""
         self._shown = ("", "")
         """The state and the sentence in the last ``rest`` event."""
         self._shown_detail = ""
@@ -161,11 +163,16 @@ class Rest:
         is_parked = False
         # The outer steps seen since the node parked. A long round skips some, so their difference counts no rounds.
         steps_seen: set[int] = set()
+        if self._is_returning:
+            self._is_returning = False
+            peer.note_rest()
         while True:
             await self._changed.wait(LOOK_EVERY if self._is_resting else self._look_every)
             if not self.reasons and (reason := peer.standby):
                 self._is_reachable = peer.is_reachable
                 self._stand_by(peer.manifest, peer.directory, has_yielded=reason == YIELDED)
+            if is_parked:
+                peer.note_rest()
             if not self._is_resting:
                 if is_parked:
                     trainer.unpark()
@@ -174,6 +181,7 @@ class Rest:
             if is_whole and not is_parked:
                 if trainer.encoder is not None:
                     await peer.between_rounds(trainer.leave_encoder, GAP_WITHIN)
+                peer.note_rest()
                 async with self._parking:
                     await keeper.park()
                 self._tell("freed", has_work=bool(peer.progress.tokens and peer.company and not peer.finished))
@@ -308,6 +316,7 @@ class Rest:
             tasks.append(queueing)
         assert session.files is not None
         self.has_rested |= bool(self.reasons)
+        self._is_returning |= bool(self.reasons.keys() - {STANDBY})
         session.files.is_serving = False
         self._has_run_ended = False  # Another phase may have begun.
         self._show()

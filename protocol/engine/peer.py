@@ -516,6 +516,10 @@ class Peer:
         self._call_state.resolve(None)
         self._wake.set()
 
+    def note_rest(self) -> None:
+        """Record that the island has been resting until now, so that its few tokens are not taken for its speed."""
+        self._context.rosters.note_rest()
+
     def leave_to_rest(self) -> None:
         """Like :meth:`leave_chain`, but first answer the open checks of our averages, or we would be penalised."""
         self._is_resting = True

@@ -60,6 +60,7 @@ class _Context(Protocol):
     transport: Transport
     me: PeerId
     island: Island | None
+    nonce: bytes
     events: Refusals
     replica: Replica
 
@@ -108,6 +109,8 @@ class PastRosters:
         """The members that were training when the last round that averaged was sealed."""
         self._late_starters: set[str] = set()
         """The peers that got their samples in the middle of this round. Their work says nothing about their speed."""
+        self._interrupted = 0
+        """How many of this peer's next contributions span a rest, and so understate its speed."""
         self._head_start: float | None = None
         """This peer's speed as a multiple of the median, if its step times have shown it to be fast."""
         self.share = 0.0
@@ -233,6 +236,14 @@ class PastRosters:
         self._note_speeds({member.peer: member.weight for member in on_time if member.weight})
         self._resize_batch(roster.members)
 
+    def note_rest(self) -> None:
+        """Keep this peer's speed until it has trained through a whole round of every fragment again.
+
+        A node that rests for three quarters of a round would otherwise take a quarter of its batch. It would then take
+        four times the median steps, and lose three quarters of its work to the allowance.
+        """
+        self._interrupted = self._rules.fragments
+
     def keep_pace(self, step_time_of: Callable[[PeerId], float]) -> None:
         """Raise this peer's batch once, if it steps far faster than the members and no round has shown its speed.
 
@@ -297,6 +308,8 @@ class PastRosters:
         members = body.seal.members
         work = dict(zip((member.peer for member in members), work_of(body, manifest), strict=True))
         self._note_speeds(self._whole_rounds_in(work))
+        if self._interrupted and any(member.weight and member.nonce == self._context.nonce for member in members):
+            self._interrupted -= 1
         self._work = work
         self._steps_per_round = steps_per_round(body, manifest)
         self._on_time = {member.peer for member in members if member.steps}
@@ -322,6 +335,8 @@ class PastRosters:
 
     def _note_speeds(self, work: Mapping[str, int]) -> None:
         """Take the peers' speeds from the tokens or steps that they have trained in the same time."""
+        if self._interrupted:
+            work = {peer: count for peer, count in work.items() if peer != self._context.me}
         if not work:
             return
         # Scale by the peers that were measured before, so that all stay comparable with those that missed this round.

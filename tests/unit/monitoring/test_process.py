@@ -182,6 +182,9 @@ def test_the_page_keeps_text_as_text_on_a_phone_and_works_by_keyboard(tmp_path):
             assert set(NAMES[:-1]) <= set(names)
             assert (page.inner_text("#name"), page.text_content("#join-in-full")) == (MARKUP, RUN.join)
             assert page.inner_text("#join") == f"atoll node {monitor.url.rstrip('/')}"
+            assert (
+                page.inner_text("#join-own-pc") == f"{page.inner_text('#join')} --give-way --follow --service systemd"
+            )
             assert page.locator("#metrics figcaption").all_text_contents() == [MARKUP, "__proto__"]
             assert page.inner_text("#tokens") == "64K"
             assert page.inner_text("#pace").startswith(f"The link of {MARKUP} sets the pace")

@@ -109,3 +109,22 @@ def test_a_peer_that_misses_a_round_of_unmeasured_members_stays_comparable_with_
     rosters._note_speeds({"0": 100, "1": 100, "2": 100})
     apply(rosters, lease_commit([50] * 4))
     assert rosters.share == pytest.approx(0.7)
+
+
+def test_a_round_in_which_it_has_rested_does_not_show_its_speed(rosters):
+    apply(rosters, commit(RUN, [100] * 4))
+    body = commit(RUN, [100, 100, 100, 300], step=1)
+    rosters._context.nonce = body.seal.members[3].nonce
+    apply(rosters, body)
+    rosters.note_rest()
+    apply(rosters, commit(RUN, [100, 100, 100, 30], step=2))
+    assert rosters.share == 0.5
+    apply(rosters, commit(RUN, [100, 100, 100, 200], step=3))
+    assert rosters.share == pytest.approx(0.4)
+
+
+def test_nor_do_the_rounds_that_it_reads_again_when_it_returns(rosters):
+    rosters.note_rest()
+    for step, tokens in enumerate((100, 100, 30)):
+        apply(rosters, commit(RUN, [100, 100, 100, tokens], step=step))
+    assert rosters.share == 0.25
