@@ -17,7 +17,7 @@ from .updates import Notice, Settings
 
 BACKLOG = 100_000
 """The most entries that wait for a logger. Further ones are dropped."""
-_NOT_UPLOADED = ("join", "address", "listener", "about", "export", "tune")
+_NOT_UPLOADED = ("join", "address", "listener", "succession", "about", "export", "tune")
 """The facts that can hold the run's address or an invitation."""
 
 Notify = Callable[[Notice], None]

@@ -38,6 +38,7 @@ from atoll.protocol.wire.address import RunAddress, peer_of
 from atoll.protocol.wire.local_address import listener_of
 from atoll.protocol.wire.messages import Member
 from atoll.protocol.wire.passes import Passes
+from atoll.protocol.wire.succession import read_succession
 from atoll.protocol.wire.transport import Admission, PeerId
 
 from .alerts.expiries import expiring_tickets
@@ -305,8 +306,11 @@ def _describe(sources: Sources, manifest: Manifest, recruiting: Recruiting) -> R
     admission, address = sources.transport.admission, sources.current_address()
     join_address, invitation_state = _with_invitation(address, recruiting, admission)
     info = describe_run(manifest, join_address.with_secret(), sources.is_data_shared, recruiting, invitation_state)
+    succession = read_succession(sources.folder, manifest.first.run_id, manifest.first.owner)
     return msgspec.structs.replace(
         info,
+        phase=manifest.phase,
+        succession=None if succession is None else succession.to_text(),
         address=published_address(info, address, is_server=sources.is_server),
         listener=listener_of(sources.folder) if sources.is_server else None,
         is_shut_out=admission.is_shut_out,

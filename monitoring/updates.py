@@ -107,6 +107,9 @@ class RunInfo(msgspec.Struct, frozen=True):
     is_validation_trained: bool = False
     epoch_limit: float = 0
     """The most epochs that the verdict advises, or 0 for the usual number."""
+    phase: int = 0
+    succession: str | None = None
+    """See :class:`atoll.protocol.wire.address.PageAddress`."""
 
 
 class Settings(msgspec.Struct, frozen=True):

@@ -62,7 +62,8 @@ def create_app(board: Board) -> Starlette:
         return _json(view | page | {"leaderboard": board.leaderboard(_number(request, "leaders", LEADERS))})
 
     async def address(request: Request) -> Response:
-        return _json(PageAddress(board.run.address, board.run.admit, board.run.listener))
+        info = board.run
+        return _json(PageAddress(info.address, info.admit, info.listener, info.phase, info.succession))
 
     async def metric_curves(request: Request) -> Response:
         return _json(board.metric_curves())

@@ -53,6 +53,9 @@ def host(
     ] = None,
     manifest: Annotated[Path | None, _source("--manifest -m", "Serve a signed manifest.", "FILE")] = None,
     join: Annotated[str | None, _source("--join", "Add this server to a live run.", "ADDRESS")] = None,
+    after: Annotated[
+        Path | None, _source("--after", "Start the next run with the key and URL of the run in this folder.", "DIR")
+    ] = None,
     key: Annotated[
         Path | None, option("--key -k", "The owner's key.", "KEYFILE", default="owner.key in the state folder")
     ] = None,
@@ -126,6 +129,8 @@ def host(
       atoll host --preset demo --gpu cpu --tokens 3M --lr 0.01 --public-name 127.0.0.1 --listen 4001 --http 8000
 
       atoll host --init-from first-run --data chats.jsonl --epochs 1 --set round.quorum=3 --public-name example.org
+
+      atoll host --after ~/.local/state/atoll/host --preset 150m --data corpus/
 
       atoll host --manifest run.toml --until 2030-03-01 --public-name run.example.org --verbose
 

@@ -20,6 +20,7 @@ from atoll.node.hosting.server import serve
 from atoll.node.hosting.service_manager import service_warnings
 from atoll.node.hosting.startup.launch import server_for, write_service
 from atoll.node.hosting.startup.new_run import PlanDoesNotFit
+from atoll.node.hosting.startup.next_run import with_earlier_options
 from atoll.node.hosting.startup.steps import ReadyHost, prepared
 from atoll.node.hosting.summary import paragraphs
 from atoll.node.hub.login import expiry_warning
@@ -74,7 +75,7 @@ class _Terminal:
 
 def run_host(ctx: typer.Context) -> int:
     """Carry out the command, and return its exit code."""
-    given = HostOptions.read(given_values(ctx))
+    given = with_earlier_options(HostOptions.read(given_values(ctx)))
     terminal = _Terminal(ctx, is_json=bool(given.call.json))
     folder = HostFolder(Path(given.call.state or state_home() / "host"))
     if not given.call.state:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
+import re
 import shlex
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
@@ -143,6 +146,11 @@ class HostFolder:
             if self.path == state_home() / "host":
                 return "atoll host"
         return f"atoll host --state {shlex.quote(str(self.path))}"
+
+    def later_folders(self) -> Iterator[HostFolder]:
+        """Yield the folders for further runs without end: ``host-2``, ``host-3`` and so on."""
+        first = re.sub(r"(?<=/host)-\d+$", "", str(self.path))  # host-2 is followed by host-3.
+        return (HostFolder(Path(f"{first}-{number}")) for number in itertools.count(2))
 
     def peer_id(self) -> PeerId:
         """Return the id of the bootstrap peer, whose identity is created if necessary."""

@@ -68,6 +68,7 @@ class CallOptions(OptionGroup):
     state: str | None = None
     manifest: str | None = None
     join: str | None = None
+    after: str | None = None
     service: str | None = None
     json: bool | None = None
     verbose: bool | None = None

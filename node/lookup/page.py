@@ -13,6 +13,7 @@ import msgspec
 
 from atoll.protocol.base.errors import AddressError, AtollError
 from atoll.protocol.wire.address import MAX_ADDRESS, Multiaddr, PageAddress, RunAddress
+from atoll.protocol.wire.succession import Succession
 from atoll.protocol.wire.ticket import without_secrets
 
 from .connection import Connection
@@ -32,6 +33,9 @@ class ShownRun:
     has_tickets: bool = False
     shortcut: str | None = None
     """The multiaddress of the page's server at the page's host, if that is in a private network."""
+    phase: int = 0
+    succession: Succession | None = None
+    """Its signature has not been checked."""
 
 
 class _OlderPage(msgspec.Struct):
@@ -78,7 +82,13 @@ def ask(page: str) -> ShownRun:
         )
     address = _parsed(page, answer.address)
     shortcut = _shortcut(httpx2.URL(page), answer.listener, address) if connection.is_local else None
-    return ShownRun(address, has_tickets=answer.admit in ("ticket", "earned"), shortcut=shortcut)
+    return ShownRun(
+        address,
+        has_tickets=answer.admit in ("ticket", "earned"),
+        shortcut=shortcut,
+        phase=answer.phase,
+        succession=Succession.from_text(answer.succession or ""),
+    )
 
 
 def _shortcut(page: httpx2.URL, listener: str | None, run: RunAddress) -> str | None:

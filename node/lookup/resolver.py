@@ -33,6 +33,8 @@ def join(url: str, state: Path | None, timeout: float) -> RunAddress:
     if known is not None and shown.address.run_id != known.run_id:
         file = shlex.quote(str(memory.file))
         to_switch = f"run `rm {file}` and start again" if state is None else "choose another folder with --state"
+        if shown.succession is not None:
+            to_switch = f"add --follow to `atoll node`, or {to_switch}"
         raise UsageError(
             f"{_other_run(page, known, shown)}. If the organiser has started a new run and you want to join it, "
             f"{to_switch}. To stay in the old one, give @{file} in place of the URL"
@@ -113,6 +115,11 @@ def _refreshed(page: str, known: RunAddress) -> ShownRun:
     except NetworkError as error:
         print_warning(f"continuing with run {known.run_id.hex()[:12]} as before, although {error}")
         return ShownRun(known)
+    return completed(page, known, shown)
+
+
+def completed(page: str, known: RunAddress, shown: ShownRun) -> ShownRun:
+    """Add to a page's answer what it has shown of the same run before, and warn of new servers."""
     address = shown.address
     if address.run_id != known.run_id:
         return shown

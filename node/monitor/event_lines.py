@@ -390,6 +390,10 @@ _LINES: dict[str, Callable[[dict[str, Any]], str | None]] = {
     "web": lambda event: f"watch the run at {event.get('url')}",
     "state": _describe_state,
     "rest": _describe_rest,
+    "next_run": lambda event: (
+        f"following the owner to run {str(event.get('run'))[:12]}; the files of run {str(event.get('left'))[:12]} "
+        "have been removed"
+    ),
     "warning": lambda event: None if event.get("for_organiser") else f"warning: {event.get('message')}",
     "exit": lambda event: f"exiting: {event.get('reason') or 'done'}",
     # The network

@@ -95,6 +95,7 @@ unknown events and fields, because newer nodes may write more.
 ``refused``     A peer was ignored: from, reason, fault (hostile, slow or gone).
 ``lie``         This node has proved that a reducer sent a false average: from, round, outer_step, reason.
 ``web``         url of the web page or of the Weights & Biases run, source ("monitor", as in the monitor's warnings)
+``next_run``    With ``--follow``, the node goes on to its owner's next run: run, left (the id of the previous one).
 ``warning``     message.
 ``exit``        code, reason, finished (true if the run is over; false or missing after a signal or an error),
                 last_phase (the number of the phase in which the peer has ended; missing after an error).

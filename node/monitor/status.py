@@ -461,6 +461,7 @@ def _local_lines(fields: dict[str, dict[str, Any] | None], now: float, *, is_ver
     is_resting = rest.get("state") and float(rest.get("t") or 0) >= looked
     if is_resting:
         hidden_before |= {"state": now, "link": now}  # They describe the time before the node rested.
+        hidden_before["exit"] = float(rest.get("t") or 0)  # With --follow, a node waits on after its exit.
         if progress := fields.get("progress"):
             fields = fields | {"progress": progress | {"state": rest["state"]}}
     offline = fields.get("offline") or {}

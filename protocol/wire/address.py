@@ -280,6 +280,10 @@ class PageAddress(msgspec.Struct, frozen=True):
     """The run's ``access.admit``."""
     listener: str | None = None
     """``/tcp/PORT/p2p/ID`` of the server that serves the page. Its own network reaches it there, at the page's host."""
+    phase: int = 0
+    """The number of the run's newest phase. It rises when a run that has ended is extended."""
+    succession: str | None = None
+    """The text of the :class:`.succession.Succession` by which the run follows earlier ones."""
 
 
 def is_page_url(text: str) -> bool:

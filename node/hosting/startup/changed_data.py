@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import itertools
 import os
-import re
 import shlex
 import time
 from dataclasses import replace
@@ -115,8 +113,6 @@ def _changing_the_run(host: Host, planned: RunOptions, *, is_starting: bool) -> 
 
 def _new_runs(host: Host, planned: RunOptions) -> list[str]:
     """Return the commands for another run. They repeat the options, so that a private run stays private."""
-    first = re.sub(r"(?<=/host)-\d+$", "", str(host.folder.path))  # host-2 is followed by host-3.
-    folders = (f"{first}-{number}" for number in itertools.count(2))
     server = {name: value for name, value in host.given.server.by_name().items() if not name.startswith(_OF_THE_RUN)}
     server["public_name"] = host.options.public_name
     server["upnp"] = host.options.upnp
@@ -124,7 +120,7 @@ def _new_runs(host: Host, planned: RunOptions) -> list[str]:
         server["http"] = host.options.http
     if host.options.listen != ServerOptions().listen_or_default:
         server["listen"] = host.options.listen
-    state = next(folder for folder in folders if not os.path.lexists(folder))
+    state = next(str(folder.path) for folder in host.folder.later_folders() if not os.path.lexists(folder.path))
     server["state"] = state
     if (host.settings.until or 0) < time.time():
         planned = replace(planned, until=None)

@@ -30,6 +30,7 @@ from .. import auditing, auto_tuning, needs
 from ..options import RunOptions, ServerOptions
 from ..time_zone import with_zone
 from .context import Host
+from .next_run import with_new_id
 
 
 def plan_and_sign(host: Host) -> bool:
@@ -160,7 +161,7 @@ def _sign(host: Host, plan: Plan, draft: Draft) -> None:
     def amend(manifest: Manifest) -> Manifest:
         if plan.audits is not None and plan.audits.auditor == "observer":
             manifest = manifest.replace(audit={"auditor": host.folder.observer_id()})
-        return permit(manifest)
+        return with_new_id(host, permit(manifest))
 
     if options.is_tuned or options.given.model.model or _is_verbose(host):
         host.command_line.say("signing the run, which downloads the model and reads the data")

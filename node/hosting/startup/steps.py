@@ -23,6 +23,7 @@ from . import observer_setup, permissions
 from .changed_data import check_data, warn_of_private_files
 from .context import CommandLine, Host
 from .new_run import create_run
+from .next_run import sign_succession
 from .server_checks import check_server, options_in_force
 from .which_run import check_run
 
@@ -85,6 +86,7 @@ def _set_up(host: Host, public: Multiaddr) -> Summary:
     manifest = load_signed(host.folder.manifest)
     host.options.recruiting.check(manifest)
     key = permissions.owners_key(host, manifest)
+    sign_succession(host, manifest, key)
     permissions.delegate(host, manifest, key, public)
     permissions.invite_strangers(host, manifest, key)
 

@@ -1,0 +1,123 @@
+"""Which run a following node belongs to, and its move to the next one. Both outlast a restart."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from atoll.node.lookup import directions, resolver
+from atoll.node.lookup.lineage import Lineage, read_lineage, write_lineage
+from atoll.node.lookup.memory import PageMemory
+from atoll.node.lookup.page import ShownRun, page_url
+from atoll.protocol.base.errors import ManifestError, UsageError
+from atoll.protocol.base.state_folder import default_state
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.address import RunAddress, is_page_url, read_address
+
+from ..session import MANIFEST_FILE
+from .run_files import hand_over
+
+
+class Position:
+    """A node's place among the runs of one page.
+
+    Args:
+        text: The page's URL, or the address of a run that this machine has found at a page, usually an invitation.
+        state: The folder of ``--state``, which then serves every run.
+        timeout: The seconds for which a first start waits for the page.
+
+    Raises:
+        AtollError: No page is known, a first start finds no run to join there, or the folder is unusable.
+    """
+
+    def __init__(self, text: str, state: Path | None, timeout: float) -> None:
+        given = read_address(text)
+        named = None if is_page_url(given) else RunAddress.parse(given)
+        self.page = page_url(given) if named is None else _page_of(named, state)
+        self._state = state
+        self._memory = PageMemory(self.page, state)
+        self.lineage_file = self._memory.file.with_suffix(".follow")
+
+        known = self._memory.read()
+        stored = None if known is None else read_lineage(self.lineage_file)
+        self.address = known or named or resolver.join(self.page, state, timeout)
+        self.lineage = stored or Lineage((self.run,))
+        if self.lineage.moving_to is not None:
+            self._finish_move(RunAddress.parse(self.lineage.moving_to))
+        elif self.lineage.runs[-1] != self.run:  # The volunteer has chosen another run, without --follow.
+            self.lineage = Lineage((self.run,))
+        if named is not None:
+            self._take_invitation(named)
+        self._memory.write(self.address)
+        self._keep(self.lineage)
+        self.learn_owner()
+
+    @property
+    def run(self) -> str:
+        return self.address.run_id.hex()
+
+    @property
+    def folder(self) -> Path:
+        return self._state or default_state(self.run)
+
+    @property
+    def address_file(self) -> Path:
+        """Holds :attr:`address`, whose invitation must stay out of the list of processes."""
+        return self._memory.file
+
+    def learn_owner(self) -> None:
+        """Remember the owner, once the folder has the run's manifest."""
+        if self.lineage.owner:
+            return
+        with contextlib.suppress(ManifestError):
+            manifest = Manifest.load(self.folder / MANIFEST_FILE)
+            if manifest.run_id == self.address.run_id:  # The id covers the owner.
+                self._keep(replace(self.lineage, owner=manifest.owner))
+
+    def refresh(self, shown: ShownRun) -> None:
+        """Take the servers and the invitation that the page shows for the present run."""
+        address = resolver.completed(self.page, self.address, shown).address
+        directions.remember(address, self._state, self.page)
+        if address.with_secret() != self.address.with_secret():
+            self._memory.write(address)
+            self.address = address
+
+    def move(self, address: RunAddress) -> None:
+        """Go on to a run that :meth:`Lineage.why_not_next` has accepted. No node may be using the folder."""
+        runs = (*self.lineage.runs, address.run_id.hex())
+        self._keep(replace(self.lineage, runs=runs, moving_to=address.with_secret()))
+        self._finish_move(address)
+
+    def _finish_move(self, address: RunAddress) -> None:
+        old = self._state or default_state(self.lineage.runs[-2])
+        self.address = address
+        hand_over(old, self.folder)
+        directions.remember(address, self._state, self.page)
+        self._memory.write(address)
+        self._keep(replace(self.lineage, moving_to=None))
+
+    def _take_invitation(self, named: RunAddress) -> None:
+        """A service goes on naming the invitation to its first run, which is of no use in a later one."""
+        if named.run_id.hex() not in self.lineage.runs:
+            raise UsageError(
+                f"this node follows {self.page} in run {self.run[:12]}, and the address names run "
+                f"{named.run_id.hex()[:12]}; give the URL, or choose another folder with --state"
+            )
+        if named.run_id == self.address.run_id and named.invitation is not None:
+            self.address = RunAddress(named.run_id, self.address.peers, named.invitation)
+
+    def _keep(self, lineage: Lineage) -> None:
+        write_lineage(self.lineage_file, lineage)
+        self.lineage = lineage
+
+
+def _page_of(run: RunAddress, state: Path | None) -> str:
+    page = directions.read(run, state).page
+    if page is None:
+        raise UsageError(
+            "--follow waits at the run's page, so give its URL in place of the address. If the run needs an "
+            "invitation, the node then notes the URL and exits, and the invitation works with --follow from then on"
+        )
+    return page_url(page)
