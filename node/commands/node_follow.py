@@ -1,4 +1,4 @@
-"""``atoll node --follow``: turns the command line into one for each run. :mod:`..runtime.following` does the work."""
+"""``atoll node --follow``: turns the command line into one for each run. :mod:`..runtime.next_run` does the work."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import typer
 
 from atoll.node.data.apart import check_apart
 from atoll.node.monitor.command_warnings import print_warning
-from atoll.node.runtime.following.attempt import Attempt
-from atoll.node.runtime.following.follower import Follower
-from atoll.node.runtime.following.position import Position
+from atoll.node.runtime.next_run.attempt import Attempt
+from atoll.node.runtime.next_run.follower import Follower
+from atoll.node.runtime.next_run.position import Position
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import run_to_end
 from atoll.protocol.wire.address import RunAddress

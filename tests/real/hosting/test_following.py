@@ -1,4 +1,4 @@
-"""Two CPU nodes with --follow, one of them as its service would start it, go from an owner's first run to the second."""
+"""Two CPU nodes with --follow, one started as its service would be, go from an owner's first run to the second."""
 
 import json
 import shlex

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import random
 import time
 from collections.abc import Callable, Iterator
@@ -38,8 +37,9 @@ FIRST_PAUSE, MAX_PAUSE = 2.0, 60.0
 FIRST_RETRY, MAX_RETRY = 30.0, 3600.0
 """The seconds before a node tries again to join a run. They double each time, and an attempt looks at the GPU."""
 PASSING_CODES = tuple(error.exit_code for error in (NetworkError, DataError, ResourceError, VersionError))
-"""The exit codes whose cause can go away within a run. After any other, the node does not try that run again."""
+"""The exit codes whose cause can go away within a run."""
 LASTING_CODES = (UsageError.exit_code, ConfigError.exit_code)
+"""Those after which the node does not try that run again, such as its removal. Any other code ends the follower."""
 
 
 class Follower:
@@ -125,15 +125,15 @@ class Follower:
             await self._look_until(lambda: self._offer()[1] > last_phase, partial(log.write, "state", state="finished"))
 
     async def _wait_after_failure(self, outcome: Outcome, offer: tuple[str, int]) -> None:
-        retry_at = math.inf
+        may_pass = outcome.code in PASSING_CODES
+        retry_at = time.monotonic() + self._retry_after
+        self._retry_after = min(2 * self._retry_after, MAX_RETRY)
         plan = f"It waits for the next run at {self._position.page}"
-        if outcome.code in PASSING_CODES:
-            retry_at = time.monotonic() + self._retry_after
-            self._retry_after = min(2 * self._retry_after, MAX_RETRY)
+        if may_pass:
             plan += ", and tries this one again from time to time"
 
         def is_due() -> bool:
-            return time.monotonic() >= retry_at or self._offer() != offer
+            return may_pass and (time.monotonic() >= retry_at or self._offer() != offer)
 
         reason = f"it cannot join run {self._position.run[:12]}: {outcome.reason}. {self._advice(outcome)}{plan}"
         with self._resting(Lack.OTHER, reason, topic=outcome.code) as log:
@@ -178,11 +178,13 @@ class Follower:
     async def _look_until(self, is_due: Callable[[], bool], show_alive: Callable[[], None] = lambda: None) -> None:
         """Keep asking the page, until it shows the next run or ``is_due`` holds."""
         pause = FIRST_PAUSE
-        while self._next is None and not is_due():
+        while self._next is None:
             show_alive()
             await asyncio.sleep(pause * random.uniform(0.8, 1.2))
             pause = min(1.25 * pause, MAX_PAUSE)
             await self._look()
+            if is_due():
+                return
 
     async def _look(self) -> None:
         position = self._position

@@ -1,0 +1,257 @@
+"""`atoll node --follow`, with a script in place of the page and of the node's process."""
+
+import asyncio
+import json
+import sys
+from types import SimpleNamespace
+
+import pytest
+
+from atoll.__main__ import run
+from atoll.node.lookup import resolver
+from atoll.node.lookup.page import ShownRun
+from atoll.node.monitor.console import LogStyle
+from atoll.node.runtime.next_run import attempt, follower, position
+from atoll.node.runtime.next_run.attempt import Attempt, Outcome
+from atoll.node.runtime.next_run.run_files import hand_over
+from atoll.protocol.base.errors import PageDown, StateLocked
+from atoll.protocol.base.state_folder import StateFolder, default_state
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.address import RunAddress, read_address
+from atoll.protocol.wire.identity import Ed25519Signer
+from atoll.protocol.wire.succession import MAX_EARLIER, Succession
+from atoll.protocol.wire.ticket import LATEST, Invitation
+
+OWNER, STRANGER = (Ed25519Signer.from_seed(bytes([number]) * 32) for number in (1, 2))
+URL = "http://127.0.0.1:9"
+PEERS = [f"/ip4/127.0.0.1/tcp/9/p2p/{OWNER.peer_id}"]
+OLD, A, B, C = (Manifest.make(name, parameters=1000, theta0="0" * 64).sign(OWNER) for name in ("old", "a", "b", "c"))
+OVER = Outcome(0, "", is_run_over=True)
+STOPPED = Outcome(0, "")
+"""It ends the command."""
+
+
+def shown(manifest, *earlier, key=OWNER, **more):
+    ids = [one.run_id for one in earlier]
+    succession = Succession.sign(manifest.run_id, ids, key) if ids else None
+    return ShownRun(RunAddress(manifest.run_id, PEERS), succession=succession, **more)
+
+
+@pytest.fixture
+def follow(tmp_path, monkeypatch, capsys):
+    """Return a function that runs the command. Each step is a node's outcome, and what the page answers after it.
+
+    The last answer stays. An outcome of None is a node that runs until it is stopped.
+    """
+
+    def ask(page):
+        answer = answers.pop(0) if len(answers) > 1 else answers[0]
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+    async def take_part(self):
+        address = RunAddress.parse(read_address(self.words[-1]))
+        manifest = next(one for one in (OLD, A, B, C) if one.run_id == address.run_id)
+        files = {file.name for file in self.folder.glob("*")}
+        starts.append(SimpleNamespace(name=manifest.name, address=address, files=files, **vars(self)))
+        outcome, *later = steps.pop(0)
+        with StateFolder(self.folder):
+            if outcome is None or outcome.code not in (4, 8):
+                (self.folder / "manifest.toml").write_text(manifest.to_toml())
+                (self.folder / "store").mkdir(exist_ok=True)
+        answers[:] = later or answers
+        return outcome or await asyncio.Future()
+
+    def follow(first, *script, words=(), address=URL):
+        answers[:], steps[:], starts[:] = [first], script, []
+        code = run(["node", address, "--follow", *map(str, words)])
+        out, err = capsys.readouterr()
+        return SimpleNamespace(code=code, text=out + err, starts=[*starts], runs=[start.name for start in starts])
+
+    answers, steps, starts = [], [], []
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
+    monkeypatch.setattr(resolver, "ask_and_note", ask)
+    monkeypatch.setattr(Attempt, "run", take_part)
+    monkeypatch.setattr(follower, "FIRST_PAUSE", 0.001)
+    return follow
+
+
+def test_it_waits_and_joins_the_next_run_also_if_it_has_missed_one(follow):
+    done = follow(shown(A), (OVER, shown(A), PageDown("down"), shown(C, A, B)), (STOPPED,))
+    assert (done.code, done.runs) == (0, ["a", "c"])
+    assert done.text.count("has ended") == 1
+    assert "store" not in done.starts[1].files
+    assert not default_state(A.run_id).exists()
+
+
+def test_a_node_that_never_hears_of_the_end_leaves_for_the_next_run(follow):
+    assert follow(shown(A), (None, shown(B, A)), (STOPPED,)).runs == ["a", "b"]
+
+
+def test_it_follows_after_a_restart_and_after_a_start_without_the_option(follow):
+    follow(shown(A), (STOPPED,))
+    (lineage,) = default_state(A.run_id).parent.glob("pages/*.follow")
+    lineage.unlink()
+    assert follow(shown(B, A), (STOPPED,)).runs == ["b"]
+    assert follow(PageDown("down"), (STOPPED,)).runs == ["b"]
+
+
+@pytest.mark.parametrize(
+    ("answer", "refusal"),
+    [
+        (shown(A), "has left for a newer one"),
+        (shown(A, B), "has left for a newer one"),
+        (shown(OLD), "not started as the next run"),
+        (shown(OLD, A), "does not come after"),
+        (shown(OLD, B, key=STRANGER), "has not signed"),
+        (ShownRun(shown(OLD).address, succession=shown(C, B).succession), "not started as the next run"),
+    ],
+)
+def test_it_refuses_any_other_run_once_and_keeps_waiting(follow, answer, refusal):
+    done = follow(shown(A), (OVER, shown(B, A)), (OVER, answer, answer, answer, shown(C, A, B)), (STOPPED,))
+    assert done.runs == ["a", "b", "c"]
+    assert done.text.count(refusal) == 1
+
+
+def test_it_returns_to_a_run_that_is_extended(follow):
+    done = follow(shown(A), (Outcome(0, "", True, 2), shown(A, phase=2), shown(A, phase=3)), (STOPPED,))
+    assert done.runs == ["a", "a"]
+    assert "store" in done.starts[1].files
+
+
+@pytest.mark.parametrize("is_variable", [False, True])
+def test_no_later_run_gets_the_data_even_after_a_restart(follow, tmp_path, monkeypatch, is_variable):
+    data = tmp_path / "diary"
+    data.mkdir()
+    words = ["--val-data", data, "--hours", "22:00-07:00", "--name", "reef", "--max-traffic", "5GB"]
+    if is_variable:
+        monkeypatch.setenv("ATOLL_DATA", str(data))
+    else:
+        words += ["--data", data]
+    first, second = follow(shown(A), (OVER, shown(B, A)), (STOPPED,), words=words).starts
+    (third,) = follow(shown(B, A), (STOPPED,), words=words).starts
+    assert f"--data={data}" in first.words
+    for later in (second, third):
+        assert "diary" not in f"{later.words}{later.environment}"
+        assert {"--hours=22:00-07:00", "--name=reef", "--max-traffic=5.0"} <= set(later.words)
+
+
+@pytest.mark.parametrize(("code", "reason"), [(7, "too large"), (4, "needs a ticket"), (8, "update atoll")])
+def test_it_says_once_why_it_cannot_join_and_tries_again_in_silence(follow, monkeypatch, code, reason):
+    monkeypatch.setattr(follower, "FIRST_RETRY", 0.001)
+    failure = Outcome(code, reason)
+    done = follow(shown(A), (OVER, shown(B, A)), (failure,), (failure,), (failure, shown(C, A, B)), (STOPPED,))
+    assert done.runs == ["a", "b", "b", "b", "c"]
+    assert [start.is_silent for start in done.starts] == [False, False, True, True, False]
+    assert done.text.count(reason) == 1
+
+
+def test_a_node_that_was_removed_does_not_try_its_run_again(follow, monkeypatch):
+    monkeypatch.setattr(follower, "FIRST_RETRY", 0.0)
+    later = [shown(A, phase=number) for number in range(4)]
+    assert follow(shown(A), (Outcome(3, "removed"), *later, shown(B, A)), (STOPPED,)).runs == ["a", "b"]
+
+
+@pytest.mark.parametrize(("code", "exit_code"), [(1, 1), (2, 2), (4, 4), (6, 6), (8, 8), (-9, 7)])
+def test_it_exits_after_a_crash_a_mistake_or_a_first_run_that_it_has_never_reached(follow, code, exit_code):
+    done = follow(shown(A), (Outcome(code, "the cause"),))
+    assert (done.code, done.text) == (exit_code, "atoll: error: the cause\n")
+
+
+def test_an_invitation_serves_its_own_run_and_the_node_follows_on(follow):
+    def invitation(manifest):
+        ticket = Invitation.issue(manifest.run_id, OWNER, [OWNER.peer_id], uses=1, expires=LATEST)
+        return RunAddress(manifest.run_id, PEERS, ticket).with_secret()
+
+    assert "give its URL" in follow(shown(A), address=invitation(A)).text
+    assert follow(shown(A, has_tickets=True)).code == 4
+    script = (OVER, shown(B, A, has_tickets=True)), (Outcome(4, "no ticket"), shown(B, A, phase=1)), (STOPPED,)
+    done = follow(shown(A, has_tickets=True), *script, address=invitation(A))
+    assert [start.address.invitation is not None for start in done.starts] == [True, False, False]
+    assert "If you get an invitation" in done.text
+    for manifest, is_invited in (A, False), (B, True):
+        (start,) = follow(shown(B, A), (STOPPED,), address=invitation(manifest)).starts
+        assert (start.name, start.address.invitation is not None) == ("b", is_invited)
+
+
+def test_an_interrupted_move_is_finished_at_the_next_start(follow, monkeypatch):
+    def fail(old, new):
+        raise StateLocked("in use")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(position, "hand_over", fail)
+        assert follow(shown(A), (OVER, shown(B, A))).code == 6
+    (default_state(A.run_id) / "paused").touch()
+    (start,) = follow(shown(A), (STOPPED,)).starts
+    assert (start.name, "paused" in start.files, "store" in start.files) == ("b", True, False)
+
+
+@pytest.mark.parametrize("text", ["", "{", '{"runs": []}', '{"runs": ["../x"]}', "\ufeff{}"])
+def test_a_damaged_lineage_is_an_error_because_it_guards_the_data(follow, text):
+    follow(shown(A), (STOPPED,))
+    (lineage,) = default_state(A.run_id).parent.glob("pages/*.follow")
+    lineage.write_text(text, "utf-8")
+    done = follow(shown(A))
+    assert (done.code, "is damaged" in done.text) == (6, True)
+
+
+def test_several_machines_are_refused(follow):
+    done = follow(shown(A), words=["--nnodes", "2", "--node-rank", "0", "--rdzv-endpoint", "127.0.0.1:9"])
+    assert (done.code, "--follow is for a node on one machine" in done.text) == (2, True)
+
+
+def files_in(folder):
+    return {file.relative_to(folder).as_posix() for file in folder.rglob("*") if file.is_file()}
+
+
+def make(folder, *names):
+    for name in names:
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).touch()
+
+
+def test_the_files_of_the_run_go_and_those_of_the_machine_and_the_user_stay(tmp_path):
+    kept = {"lock", "identity.key", "paused", "traffic", "events.jsonl", "node-1/traffic", "node-1/events.jsonl"}
+    kept |= {"data/mine.txt", "checkpoints/mine.safetensors", "stage-1-notes.txt", "downloads/film.mp4"}
+    make(tmp_path, *kept, "store/log/a", "phase-2-0a0a0a0a/store/b", "stage-1/store/c", "node-1/stage-2/store/d")
+    make(tmp_path, "checkpoints/step-000004.safetensors", "data/shards/e", "phases/bases-0/f", "optimizer.state")
+    hand_over(tmp_path, tmp_path)
+    assert files_in(tmp_path) == kept
+
+
+def test_a_folder_in_use_is_not_cleared(tmp_path):
+    make(tmp_path, "lock", "store/a")
+    with StateFolder(tmp_path), pytest.raises(StateLocked):
+        hand_over(tmp_path, tmp_path)
+    assert "store/a" in files_in(tmp_path)
+
+
+def test_the_pause_and_the_traffic_reach_a_folder_that_has_joined_by_hand(tmp_path):
+    old, new = tmp_path / "old", tmp_path / "new"
+    make(tmp_path, "old/lock", "old/paused", "new/store/a")
+    (old / "traffic").write_text("2030-01 5\n2030-02 7\n")
+    (new / "traffic").write_text("2030-02 1\n")
+    for _ in range(2):
+        hand_over(old, new)
+    assert files_in(new) == {"paused", "traffic", "store/a"}
+    assert (new / "traffic").read_text() == "2030-01 5\n2030-02 8\n"
+
+
+@pytest.mark.parametrize(("last", "is_heard"), [("exit", False), ("trainer", True)])
+def test_a_silent_node_is_heard_only_once_it_takes_part(tmp_path, monkeypatch, capfd, last, is_heard):
+    events = "\n".join(json.dumps({"t": 0, "event": name}) for name in ("looking", last))
+    program = f"import sys; print({events!r}); print('atoll: error: too large', file=sys.stderr); sys.exit(7)"
+    monkeypatch.setattr(attempt, "command", lambda *_: [sys.executable, "-c", program])
+    outcome = asyncio.run(Attempt([], {}, tmp_path, LogStyle.json, is_silent=True).run())
+    out, err = capfd.readouterr()
+    assert (outcome, "looking" in out, err) == (Outcome(7, "too large"), is_heard, "")
+
+
+def test_a_succession_keeps_the_newest_runs_and_survives_its_text():
+    earlier = [number.to_bytes(32, "big") for number in range(MAX_EARLIER + 5)]
+    text = Succession.sign(A.run_id, earlier, OWNER).to_text()
+    read = Succession.from_text(f"{text}\r\n")
+    assert (read.earlier, read.is_signed_by(OWNER.peer_id)) == (tuple(earlier[5:]), True)
+    assert not Succession(read.run, read.earlier[1:], read.signature).is_signed_by(OWNER.peer_id)
+    assert [Succession.from_text(broken) for broken in ("", text[:-9], f"{text}é", text * 2)] == [None] * 4
