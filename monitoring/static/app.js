@@ -168,8 +168,8 @@ function drawJoining(run) {
   setText("install", about.install_tested ?? about.install_archive ?? "");
   setText("join-step", about.own_loop ? "2. Run that script with this run's address. It joins with:" : "2. Start a node:");
   setText("join", withPageUrl(run.join ?? ""));
-  setText("join-own-pc", `${withPageUrl(run.join ?? "")} --give-way --follow --service systemd`);
-  $("own-pc-step").hidden = Boolean(about.own_loop);
+  setText("join-own-pc", `${$("join").textContent} --give-way --follow --service systemd`);
+  $("own-pc-step").hidden = Boolean(about.own_loop) || $("join").textContent === run.join; // --follow needs the URL.
   setText("join-in-full", run.join ?? "");
   $("commands").hidden = isOver(run) || !run.join;
   $("seats").hidden = !run.seats_taken;

@@ -157,7 +157,7 @@ def node(
 
       atoll node ADDRESS --device-memory 8GiB --max-upload 20Mbit --http 8080
 
-      atoll node ADDRESS --give-way --pause-for blender --follow --service systemd
+      atoll node URL --give-way --pause-for blender --follow --service systemd
 
       atoll node ADDRESS --hours 22:00-07:00 --max-traffic 200GB
 
@@ -203,10 +203,15 @@ def node(
         hours=hours,
         max_traffic=max_traffic,
         precision=precision,
-        follow=follow,
         give_way=give_way,
         pause_for=pause_for,
     )
+    if follow:
+        from .node_follow import follow_owner, in_first_run
+
+        if service is None:
+            return follow_owner(ctx, flags)
+        flags = in_first_run(flags)
     options = replace(checked_options(flags), is_verbose=verbose)
     ctx.obj["state"] = options.state
     if service is not None:

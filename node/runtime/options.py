@@ -117,8 +117,6 @@ class NodeOptions:
     """Whether the console shows round numbers, outer steps and the traffic."""
     upnp: bool = False
     """Whether to have the router forward the node's port."""
-    follow: bool = False
-    """Whether to wait for the owner's next run when this one ends, and join it."""
     give_way: bool = False
     """Whether to pause while another program loads the node's device, and on battery."""
     pause_for: tuple[str, ...] = ()

@@ -46,7 +46,7 @@ class OwnerLimits:
         self._session = session
         self._options = options
         self._rest = rest
-        self._months = _stored_traffic(session.folder)
+        self._months = stored_traffic(session.folder)
         """The bytes of each month that the clock has shown, with the most recently shown one last."""
         self._counted = 0
         """The transport's bytes, in both directions, that have been added to a month."""
@@ -129,7 +129,7 @@ def why_resting(options: NodeOptions, manifest: Manifest, folder: Path) -> str:
     watch = _watch_of(options)
     if watch is not None and watch.look():
         return FOR_OWNER
-    used = _stored_traffic(folder).get(time.strftime("%Y-%m", time.localtime()), 0)
+    used = stored_traffic(folder).get(time.strftime("%Y-%m", time.localtime()), 0)
     return next(filter(None, _reasons(options, manifest, folder, used).values()), "")
 
 
@@ -174,7 +174,7 @@ def _outside_hours(options: NodeOptions) -> str:
     return f"it trains only during {hours.text}{zone}"
 
 
-def _stored_traffic(folder: Path) -> dict[str, int]:
+def stored_traffic(folder: Path) -> dict[str, int]:
     months = {}
     with contextlib.suppress(OSError, ValueError):
         for line in (folder / TRAFFIC_FILE).read_text().splitlines():

@@ -64,7 +64,6 @@ class NodeFlags:
     hours: str | None
     max_traffic: float | None
     precision: Precision | Literal["auto"]
-    follow: bool
     give_way: bool
     pause_for: list[str] | None
 
@@ -149,7 +148,6 @@ def checked_options(given: NodeFlags, *, is_joining: bool = True) -> NodeOptions
         skip_check=given.skip_check,
         hours=given.hours,
         stage=given.stage,
-        follow=given.follow,
         give_way=given.give_way,
         pause_for=_program_names(given.pause_for or []),
     )

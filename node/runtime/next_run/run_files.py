@@ -11,7 +11,7 @@ from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.event_log import EVENT_FILE
 from atoll.protocol.base.state_folder import StateFolder, folder_error
 
-from ..owner_limits import PAUSE_FILE, TRAFFIC_FILE, _stored_traffic
+from ..owner_limits import PAUSE_FILE, TRAFFIC_FILE, stored_traffic
 
 PREVIOUS_EVENTS = "events.previous.jsonl"
 _OF_THE_RUN = re.compile(
@@ -77,7 +77,7 @@ def _carry_limits(old: Path, new: Path) -> None:
         (old / PAUSE_FILE).replace(new / PAUSE_FILE)
     months: dict[str, int] = {}
     for folder in (old, new):
-        for month, used in _stored_traffic(folder).items():
+        for month, used in stored_traffic(folder).items():
             months[month] = months.get(month, 0) + used
     replace_file(new / TRAFFIC_FILE, "".join(f"{month} {used}\n" for month, used in sorted(months.items())).encode())
     (old / TRAFFIC_FILE).unlink(missing_ok=True)
