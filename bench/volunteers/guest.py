@@ -1,7 +1,10 @@
-"""Measures how a node behaves on a volunteer's computer: ``python -m bench.volunteers.guest pause|ranks|busy``.
+"""Measures how a node behaves on a volunteer's computer: ``python -m bench.volunteers.guest pause|give-way|...``.
 
 - ``pause``: a node on the simulated CUDA device is paused beside one on the CPU. ``freed_s`` runs from the request to
   the end of the trainer's process. The utilisation is the other node's, for equal times before and after the request.
+- ``give-way``: a node on the CPU gives way to a busy program, and later to a named one. ``freed_s`` runs from the
+  program's start to the trainer's end, and ``back_s`` from the program's end to the next trainer. Nothing else may
+  load the machine.
 - ``ranks``: a node of three machines with one rank each loses one, and later gets it back. ``missed`` counts the outer
   steps that a second node took without it.
 - ``busy``: a trainer starts and makes its first step on one core with twenty busy processes. Its limits are shortened.
@@ -22,6 +25,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
@@ -30,6 +34,7 @@ from tests import cuda
 from tests.real import leaks
 from tests.real.harness import MODEL, Place, Process, Swarm, disagreements, place, small_manifest, text_folder, until
 from tests.real.trainers import processes
+from tests.support.programs import foreign, named
 
 from atoll.node.islands.trainer import base_supervisor, supervisor
 from atoll.node.models.config import ModelConfig
@@ -77,6 +82,29 @@ def pause(here: Place) -> Row:
         # This includes what the daemon exchanges with its own node, so it is an upper bound.
         "paused_bytes_per_s": (sum(daemon.io_counters()[-2:]) - before) / (WINDOW + 1),
     }
+
+
+def give_way(here: Place) -> Row:
+    swarm = _swarm(here, inner_steps=100_000, by="time", every=10.0, silence=5.0, quorum=1)
+    other, node = swarm.start("other"), swarm.start("node", "--give-way", "--pause-for", "game")
+    node.wait_for("start"), other.wait_for("start")
+    programs = {"busy": [sys.executable, "-S", "-c", "while 1: pass"], "named": [named(here.folder, "game"), 600]}
+    found = {}
+    for kind, command in programs.items():
+        since = time.time()
+        other.wait("a round of both", partial(processes.together, other, node, since))
+        trainer, began = node.trainer(), time.time()
+        with foreign(*command):
+            until("the trainer's end", lambda pid=trainer: not leaks.alive(pid), 60)
+            freed = time.time() - began
+            node.next("rest", step="left")
+        ended = time.time()
+        found[kind] = {
+            "freed_s": freed,
+            "handed_in": bool(processes.together(other, node, began)),
+            "back_s": node.next("trainer", 300)["t"] - ended,
+        }
+    return found
 
 
 def ranks(here: Place) -> Row:
@@ -150,7 +178,7 @@ def busy(here: Place, limit: float = 2.0) -> Row:
 
 
 def main() -> None:
-    cases = {"pause": pause, "ranks": ranks, "busy": busy}
+    cases = {"pause": pause, "give-way": give_way, "ranks": ranks, "busy": busy}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("case", choices=cases)
     case = cases[parser.parse_args().case]

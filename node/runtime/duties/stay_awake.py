@@ -2,15 +2,15 @@
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Callable, Iterator
-
-from atoll.protocol.base.shutdown import aside
 
 from ..own_pc import sleep_lock
 from ..own_pc.power import is_on_battery
+from ..own_pc.signals import Probe, Signal
 from ..own_pc.sleep_lock import SleepLock
 
-LOOK_EVERY = 2.0
+LOOK_EVERY = 0.5
 
 
 @contextlib.contextmanager
@@ -29,19 +29,15 @@ async def stay_awake_while(is_working: Callable[[], bool], lock: SleepLock) -> N
     """Hold ``lock`` whenever the node works and has mains power, until cancelled."""
     if not sleep_lock.ways():
         return
+    # It asks for mains power, so that a reading which fails cannot keep a laptop awake in a bag.
+    mains = Probe(Signal("mains power", lambda: "" if is_on_battery() else "plugged in"))
     try:
         while True:
-            if is_working() and not await _may_be_unplugged():
+            mains.poll(time.monotonic())
+            if is_working() and mains.reason:
                 lock.hold()
             else:
                 lock.release()
             await asyncio.sleep(LOOK_EVERY)
     finally:
         lock.release()
-
-
-async def _may_be_unplugged() -> bool:
-    try:
-        return await aside(is_on_battery)
-    except (OSError, RuntimeError):  # The firmware has failed, or the machine has no thread to spare.
-        return True

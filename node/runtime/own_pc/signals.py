@@ -22,12 +22,12 @@ class Blind(Exception):
 
 @dataclass(frozen=True)
 class Signal:
-    """One way to notice that the owner needs the machine."""
+    """One way to notice something about the machine, usually that its owner needs it."""
 
     subject: str
     """What the signal shows, such as "other programs' load on the GPU"."""
     read: Callable[[], str]
-    """Returns why the owner needs the machine now, or an empty string. It may block, and raise anything."""
+    """Returns what it notices now as a reason, or an empty string. It may block, and raise anything."""
     readings: int = 1
     """How many readings in a row must give a reason. Three pass over a burst of load, as when a window opens."""
 

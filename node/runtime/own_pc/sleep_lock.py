@@ -15,8 +15,8 @@ from atoll.protocol.base.printable import printable
 from . import windows
 
 CAFFEINATE = "/usr/bin/caffeinate" if sys.platform == "darwin" else None
-LOGIND_FOLDER = Path("/run/systemd/seats")
-"""It exists where logind runs. Elsewhere, as in a container, there is nobody to ask."""
+SYSTEMD_FOLDER = Path("/run/systemd/system")
+"""It exists only if systemd has started the system. Elsewhere, as in a container, there is nobody to ask."""
 DISPLAY_MANAGER = Path("/etc/systemd/system/display-manager.service")
 HOLD_IN_WINDOWS = (
     # It has no double quote, which would have to survive two parsers. 2147483649 is ES_CONTINUOUS | ES_SYSTEM_REQUIRED.
@@ -44,7 +44,7 @@ def ways() -> list[Way]:
     if windows.is_wsl():
         command = [windows.program(windows.POWERSHELL), "-NoProfile", "-NonInteractive", "-Command", HOLD_IN_WINDOWS]
         return [Way(command, "turn off sleep in Windows' power settings")]
-    if not LOGIND_FOLDER.is_dir():
+    if not SYSTEMD_FOLDER.is_dir():
         return []
 
     def inhibit(what: str) -> list[str]:

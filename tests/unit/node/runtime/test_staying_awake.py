@@ -13,7 +13,7 @@ from atoll.__main__ import run
 from atoll.node.runtime.checks import own_pc
 from atoll.node.runtime.duties import stay_awake
 from atoll.node.runtime.options import NodeOptions
-from atoll.node.runtime.own_pc import sleep_lock, windows, wsl_startup
+from atoll.node.runtime.own_pc import signals, sleep_lock, windows, wsl_startup
 from atoll.node.runtime.own_pc.sleep_lock import SleepLock
 from atoll.protocol.wire.identity import Ed25519Signer
 from tests.real import leaks
@@ -34,7 +34,7 @@ def machine(tmp_path, monkeypatch):
     monkeypatch.setattr(windows, "WSL_FOLDER", tmp_path / "wsl")
     monkeypatch.setattr(windows, "SYSTEM_FOLDER", tmp_path / "System 32")
     monkeypatch.setattr(sleep_lock, "CAFFEINATE", None)
-    monkeypatch.setattr(sleep_lock, "LOGIND_FOLDER", tmp_path)
+    monkeypatch.setattr(sleep_lock, "SYSTEMD_FOLDER", tmp_path)
     monkeypatch.setattr(sleep_lock, "DISPLAY_MANAGER", tmp_path / "desktop")
     monkeypatch.setattr(own_pc, "LINGER_FOLDER", tmp_path)
     monkeypatch.setattr(own_pc, "SYSTEM_UNITS", tmp_path / "system")
@@ -54,6 +54,7 @@ def test_the_machine_is_awake_only_while_the_node_works_on_mains_power(tmp_path,
         windows.WSL_FOLDER.mkdir()
     now = {}
     monkeypatch.setattr(stay_awake, "LOOK_EVERY", 0.01)
+    monkeypatch.setattr(signals, "READ_EVERY", 0.0)
     monkeypatch.setattr(stay_awake, "is_on_battery", lambda: now["is_unplugged"])
 
     async def main():
