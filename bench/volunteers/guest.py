@@ -84,6 +84,10 @@ def pause(here: Place) -> Row:
     }
 
 
+def _has_ended(pid: int) -> bool:
+    return not leaks.alive(pid)
+
+
 def give_way(here: Place) -> Row:
     swarm = _swarm(here, inner_steps=100_000, by="time", every=10.0, silence=5.0, quorum=1)
     other, node = swarm.start("other"), swarm.start("node", "--give-way", "--pause-for", "game")
@@ -95,7 +99,7 @@ def give_way(here: Place) -> Row:
         other.wait("a round of both", partial(processes.together, other, node, since))
         trainer, began = node.trainer(), time.time()
         with foreign(*command):
-            until("the trainer's end", lambda pid=trainer: not leaks.alive(pid), 60)
+            until("the trainer's end", partial(_has_ended, trainer), 60)
             freed = time.time() - began
             node.next("rest", step="left")
         ended = time.time()

@@ -163,7 +163,7 @@ class Rest:
         is_parked = False
         # The outer steps seen since the node parked. A long round skips some, so their difference counts no rounds.
         steps_seen: set[int] = set()
-        if self._is_returning:
+        if self._is_returning and is_whole:
             self._is_returning = False
             peer.note_rest()
         while True:
