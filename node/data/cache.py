@@ -21,9 +21,10 @@ UNPACKED = 3
 """About how many times larger a shard is when it is unpacked."""
 RESERVE = 100_000_000
 """Bytes of the disk that are left free for the rest of the state folder."""
-_WHOLE_NAME = r"[0-9a-f]{40}|[0-9a-f]{64}|\d+\.jsonl|\d+-\d+\.tokens"
+_WHOLE_NAME = r"[0-9a-f]{40}|[0-9a-f]{64}|\d+\.(?:chunks|jsonl)|\d+-\d+\.tokens"
 _SHARD_NAME = re.compile(rf"({_WHOLE_NAME})(?:\.part)?|\.({_WHOLE_NAME})\.\d+\.tmp")
-"""The name of a file of the cache, which may be half downloaded or half written."""
+"""The name of a file of the cache, which may be half downloaded or half written. Releases up to 0.9.0 unpacked a shard
+into ``N.jsonl``."""
 
 
 class ShardCache:
@@ -53,8 +54,8 @@ class ShardCache:
         return self.shards / digest
 
     def unpacked(self, shard: int) -> Path:
-        """Return the place of the documents of a shard that has several parts."""
-        return self.shards / f"{shard}.jsonl"
+        """Return the place of the documents of a shard that has several parts (:mod:`.unpacked`)."""
+        return self.shards / f"{shard}.chunks"
 
     def tokens(self, part: Part) -> Path:
         """Return the place of the packed tokens of a part."""

@@ -36,6 +36,7 @@ from .survey import source_of
 from .tokens.packing import NO_LOSS, Encoded, Encoder, Packed
 from .tokens.tokenizer import ByteTokenizer, Tokenizer
 from .units import permute
+from .unpacked import file_blocks, read_part
 
 VAL_TOKENS, VAL_BYTES = 8192, 65536
 """The default size of the validation set with a pretrained tokenizer and with the byte tokenizer."""
@@ -89,7 +90,7 @@ class ShardReader:
             for member in self._members[shard]:
                 self._source(member)
         elif not (unpacked := self._cache.unpacked(shard)).exists():
-            write_atomically(unpacked, (msgspec.json.encode(chunk) + b"\n" for chunk in self._read(shard, reader)))
+            write_atomically(unpacked, file_blocks(self._read(shard, reader)))
             self._discard_downloads(shard)
         return reader.broken
 
@@ -241,7 +242,7 @@ class ShardTokenizer(ShardReader):
         if parts == 1:
             return self._read(part.shard, reader)
         tally.broken += self.fetch(part.shard)
-        return _read_part(self._cache.unpacked(part.shard), part.number, parts)
+        return read_part(self._cache.unpacked(part.shard), part.number, parts)
 
     def _without_held_out(self, chunks: Iterable[Chunk], part: Part, held: dict[str, Chunk]) -> Iterator[Chunk]:
         """Yield what the index does not hold out of the chunks, and put one copy of the rest into ``held``."""
@@ -286,18 +287,6 @@ class ShardTokenizer(ShardReader):
                 tally.broken += not len(tokens)
                 yield tokens.tobytes()
         tally.broken += reader.broken
-
-
-def _read_part(path: Path, number: int, parts: int) -> Iterator[Chunk]:
-    """Yield the chunks whose lines start in the ``number``-th of ``parts`` equal byte ranges of an unpacked shard."""
-    size = path.stat().st_size
-    start, stop = size * number // parts, size * (number + 1) // parts
-    with path.open("rb") as file:
-        if start:
-            file.seek(start - 1)
-            file.readline()
-        while file.tell() < stop:
-            yield msgspec.json.decode(file.readline(), type=Chunk)
 
 
 class ShardSamples:

@@ -38,6 +38,7 @@ from .models import shape_of
 from .prediction import Job, Prediction, Settings
 
 _SEARCHED = [field.name for field in fields(Settings) if field.name not in ("density", "nodes")]
+CHECKPOINTS = "state.checkpoint_every"
 _DENSITY = "codec.density"
 _MODEL = ("preset", "model", "context", "lora", "base_dtype")
 _SIZES = {f"model.{name}": name for name in (*PRESETS[DEFAULT_PRESET], "tied")}
@@ -49,6 +50,7 @@ _PREDICTED = {FLAGS[name] for name in (*_SEARCHED, *_MODEL, "from_scratch", "opt
     "round.check",
     "round.robust",
     "audit.auditor",
+    CHECKPOINTS,
     rehearsing.KEY,
     _DENSITY,
 }
@@ -249,6 +251,8 @@ def planned(given: RunSettings, found: Prediction, *, is_counted: bool = True) -
     values["inner.optimizer"] = found.job.optimizer
     if found.job.silence != Job.silence:
         values["round.silence"] = float(found.job.silence)
+    if found.job.checkpoint_every != Job.checkpoint_every:
+        values[CHECKPOINTS] = found.job.checkpoint_every
     if is_counted and found.replicas > 1:
         present = found.replicas if plan.nodes else round(found.replicas * found.uptime)
         given = given.with_defaults(values).with_new_features(present)

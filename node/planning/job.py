@@ -9,6 +9,7 @@ from atoll.node.data.mixing.traffic import DataCost
 from atoll.node.organiser.drafts.scaling import FULL
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.codecs.sparse import KEPT, with_density
+from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.versions import NEWEST_PROTOCOL
 
 from .machines import Machine
@@ -17,6 +18,8 @@ MFU = 0.35
 """The assumed share of a GPU's peak speed that training reaches."""
 STARTUP = 30.0
 """The seconds that a node is assumed to need to start and find the run."""
+CHECKPOINT_EVERY: int = Manifest.SUGGESTED["state"]["checkpoint_every"]
+"""The usual outer steps between two checkpoints."""
 
 
 @dataclass(frozen=True)
@@ -80,6 +83,8 @@ class Job:
     rehearsal: Rehearsal = Rehearsal()
     is_audited: bool = False
     """Whether the run has an auditor. That is decided after its settings, and changes only the disk space."""
+    checkpoint_every: int = CHECKPOINT_EVERY
+    """The run's ``state.checkpoint_every``. Unless the user gives it, :mod:`.disk_wear` chooses it last."""
 
     @property
     def fill(self) -> float:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 
 from atoll.node.data.rehearsal import REHEARSED
@@ -13,6 +13,7 @@ from atoll.node.organiser.drafts.stage_drafts import IN_FLIGHT_PER_STAGE
 from atoll.node.sizing import host
 from atoll.node.sizing.choice import Hardware, Workload, choose_fit
 from atoll.node.sizing.device import DEVICE_CODECS, Fit
+from atoll.node.sizing.host import HostSettings
 from atoll.node.sizing.passes import most_sequences
 from atoll.node.sizing.shape import ModelShape
 from atoll.node.sizing.step_time import computed_tokens, launch_seconds
@@ -73,6 +74,8 @@ class Needs:
     """The time in which the host launches one pass of a whole model, however small."""
     spare_seconds: float = 0.0
     """The part of a step in which the device waits for that, and which a larger batch would fill."""
+    host: HostSettings = field(default_factory=HostSettings)
+    """The settings from which its RAM and disk space follow."""
 
     @property
     def fits(self) -> bool:
@@ -84,8 +87,8 @@ def _fits(run: Workload, shape: ModelShape, stages: int, card: Hardware, gpus: i
     return {stage: choose_fit(run, stage, card, shards=gpus) for stage in dict.fromkeys(stages_of(shape, stages))}
 
 
-def _host_settings(job: Job, settings: Settings, peer: Machine) -> host.HostSettings:
-    return host.HostSettings(
+def _host_settings(job: Job, settings: Settings, peer: Machine) -> HostSettings:
+    return HostSettings(
         codec=settings.format,
         group=min(settings.max_group, job.nodes if settings.stages == 1 else job.gpus // settings.stages),
         fragments=settings.fragments,
@@ -95,6 +98,7 @@ def _host_settings(job: Job, settings: Settings, peer: Machine) -> host.HostSett
         processes=min(peer.gpus, MACHINE_GPUS),
         is_rehearsing=job.rehearsal.share > 0,
         is_audited=job.is_audited,
+        checkpoint_every=job.checkpoint_every,
     )
 
 
@@ -165,6 +169,7 @@ def needs_of(job: Job, settings: Settings, machine: Machine) -> Needs:
         update_seconds=max(updates),
         launch_seconds=launching,
         spare_seconds=max(launching - in_passes, 0.0),
+        host=on_host,
     )
     if settings.stages == 1:
         return needs

@@ -9,7 +9,7 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import format_rate, human_bytes, several
 from atoll.protocol.rules.pace import acceptable
 
-from . import report
+from . import disk_wear, report
 from .dates import format_date
 from .planner import Plan
 from .prediction import Prediction
@@ -28,6 +28,8 @@ def plan_lines(plan: Plan) -> list[str]:
     if not found.fits:
         return [*_table(rows), *report.misfit_lines(found)]
     rows["a node uses"] = _needs(found)
+    if writes := disk_wear.describe(found):
+        rows["disk writes"] = writes
     rows["time to finish"] = _time(plan)
     if plan.waits or round(found.compute_share, 2) < 1:
         rows["compute used"] = f"{found.compute_share:.0%} reaches the model"

@@ -31,7 +31,7 @@ from atoll.protocol.base.rates import Caps
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.libp2p.streams.rate_options import RELAY_RATE
 
-from . import DEFAULT_NODES, DOWNTIME, MAX_TICKET_GROUP, RTT, flaws, given_settings, report, units
+from . import DEFAULT_NODES, DOWNTIME, MAX_TICKET_GROUP, RTT, disk_wear, flaws, given_settings, report, units
 from .audits import AuditPlan, Observer, plan_audits
 from .budget import Budgets, date_lines, is_short_of_data
 from .corpus import assumed_cost, data_for
@@ -337,7 +337,7 @@ def make_plan(options: PlanOptions) -> Plan:
         if not notes.warnings:
             length_warnings = fine_tuning.length_warnings(steps)
     job = prediction.job
-    prediction = _with_silence(prediction, given)
+    prediction = _with_checkpoints(_with_silence(prediction, given), given)
     audits = plan_audits(prediction, given, _observer(options), options.audit) if prediction.fits else None
     if audits is not None and audits.auditor is not None:
         prediction = predict(replace(prediction.job, is_audited=True), prediction.settings)
@@ -391,6 +391,12 @@ def _with_silence(prediction: Prediction, given: RunSettings) -> Prediction:
         silence = min(math.ceil(2 * prediction.round.transfer), HOME_SILENCE)
         return predict(replace(job, silence=silence), prediction.settings)
     return prediction
+
+
+def _with_checkpoints(prediction: Prediction, given: RunSettings) -> Prediction:
+    if given_settings.CHECKPOINTS in given.values:
+        return prediction
+    return disk_wear.with_sparing_checkpoints(prediction)
 
 
 def _remedy(options: PlanOptions, budgets: Budgets, found: Prediction) -> str:
@@ -533,6 +539,7 @@ def _job(options: PlanOptions, given: RunSettings, shape: ModelShape, kinds: Seq
         TOKENS_PER_PARAMETER * shape.trained,
         optimizer=given.values.get("inner.optimizer", default_optimizer),
         silence=given.values.get("round.silence", Job.silence),
+        checkpoint_every=given.values.get(given_settings.CHECKPOINTS, Job.checkpoint_every),
         pace=given.values.get("round.pace", default_pace),
         relay=relay,
         helper=helper,

@@ -13,17 +13,16 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from atoll.node.organiser.drafts.manifest_defaults import CAP_ROUNDS, LEASE_ROUNDS
-from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.pace import Slack, advised_download, window_of
 
 from .batch_shares import BISECTIONS as BISECTIONS
 from .batch_shares import needs_together
+from .job import CHECKPOINT_EVERY, will_train_through
 from .job import MFU as MFU
 from .job import STARTUP as STARTUP
 from .job import Job as Job
 from .job import Settings as Settings
 from .job import may_train_through as may_train_through
-from .job import will_train_through
 from .lanes import as_nodes, stage_of, working_shares
 from .machines import Machine
 from .needs import ACTIVATION_BYTES as ACTIVATION_BYTES
@@ -278,7 +277,9 @@ def _predict(job: Job, settings: Settings, arrived: Sequence[float]) -> Predicti
 
     largest = stage_of(job.shape, stages)
     checkpoint_bytes = 8 * largest.trained  # The weights and the outer momentum, in float32.
-    state_bytes = checkpoint_bytes + 2 * largest.frozen
+    # With rarer checkpoints than usual, a newcomer fetches half of the further commits on average.
+    further_commits = max(job.checkpoint_every - CHECKPOINT_EVERY, 0) / cycle.stretch / 2
+    state_bytes = checkpoint_bytes + further_commits * averaging.average + 2 * largest.frozen
     averages_rate = groups * fragments * averaging.average / cycle.seconds
     links_busy = min(fragments * averaging.busy / cycle.seconds, 1)
     relay = job.relay if averaging.is_relayed else math.inf
@@ -299,7 +300,7 @@ def _predict(job: Job, settings: Settings, arrived: Sequence[float]) -> Predicti
     sufficient_down = LINK_OVERHEAD * averages_rate / between_rounds
     in_rounds = max(sufficient_down, averaging.sufficient_up) / LINK_OVERHEAD
     # A stretched round skips outer steps, and so reaches the next checkpoint in fewer commits.
-    commits = max(Manifest.SUGGESTED["state"]["checkpoint_every"] / cycle.stretch, 1)
+    commits = max(job.checkpoint_every / cycle.stretch, 1)
     checkpoint_seconds = commits * cycle.seconds / fragments / groups
 
     # The fields that are 0 here depend on which kinds fall behind, which this first version can tell.

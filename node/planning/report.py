@@ -17,7 +17,7 @@ from atoll.protocol.rules.inner_optimizers import inner_optimizer
 from atoll.protocol.rules.pace import acceptable
 from atoll.protocol.wire.ticket import MAX_GRANT, MAX_SPEED
 
-from . import flaws, relay_streams
+from . import disk_wear, flaws, relay_streams
 from .audits import AuditPlan
 from .machines import Machine
 from .prediction import Job, Needs, Prediction, predict, reachable_mfu
@@ -85,6 +85,7 @@ def to_json(found: Prediction, remedy: str = REMEDY, *, waits: bool = False) -> 
         "tokens_per_second": round(found.tokens_per_second, 1),
         "seconds_to_join": _finite(found.join),
         "seconds_to_finish": _finite(found.finish),
+        "disk_writes": disk_wear.to_json(found),
         "warnings": warnings(found, remedy),
         "sufficient_up": round(8 * acceptable(averaging.sufficient_up)),
         "sufficient_down": round(8 * found.advised_down),
@@ -361,6 +362,9 @@ def _rows(
     unit = " GPUs" if settings.stages > 1 else ""
     rows["more nodes"] = f"help up to {_useful(prediction)}{unit}; further ones {further}"
 
+    if writes := disk_wear.describe(prediction):
+        rows["disk writes"] = writes
+        rows["checkpoints"] = f"every {several(job.checkpoint_every, 'outer step')}"
     if node_traffic is not None:
         rows["node traffic"] = node_traffic.describe_volunteer()
     if traffic is not None:

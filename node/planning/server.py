@@ -9,7 +9,6 @@ from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.archive.disk_needs import RunSize, ServerDisk, server_disk
 from atoll.protocol.base.units import human_bytes
-from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.tables.defaults import suggested_chunk
 
 from .prediction import Prediction
@@ -68,7 +67,7 @@ def planned_size(found: Prediction, given: RunSettings) -> RunSize:
         members=settings.max_group,
         codec=settings.format,
         chunk=values.get("state.chunk", suggested_chunk(parameters, settings.fragments)),
-        checkpoint_every=values.get("state.checkpoint_every", Manifest.SUGGESTED["state"]["checkpoint_every"]),
+        checkpoint_every=found.job.checkpoint_every,
         fragments=settings.fragments,
         stages=settings.stages,
         has_tickets=values.get("access.admit") in ("ticket", "earned"),

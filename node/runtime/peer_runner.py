@@ -13,6 +13,7 @@ from typing import Any
 import atoll
 from atoll.node.models.catalog import spec_of
 from atoll.node.monitor.pacer_check import PacerCheck, is_one_machine
+from atoll.node.sizing.writes import saving_every as saving_every
 from atoll.protocol.averaging.island import Island
 from atoll.protocol.base.process_limits import return_freed_memory
 from atoll.protocol.base.refusal_log import Events
@@ -55,15 +56,6 @@ initial weights.
 """
 CUT_OFF = 2.0
 """Seconds that a peer gets to clean up after it has been cancelled."""
-
-
-def saving_every(parameters: int) -> float:
-    """Return the default seconds between saves of uncommitted progress, which is stored as float32.
-
-    The interval limits writes to 1 MB/s (32 TB a year) to spare the disk. It is capped at 15 minutes, so models above
-    225M parameters write more.
-    """
-    return min(max(4 * parameters / 1e6, 5.0), 900.0)
 
 
 def build_peer(session: Session, events: Events, make_peer: Callable[..., Peer] = Peer, **arguments: Any) -> Peer:

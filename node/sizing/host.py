@@ -27,7 +27,7 @@ GPU_TRAINER = 2_000_000_000
 REHEARSED_PREDICTIONS = 12_000
 """About so many tokens are in the answers of the rehearsed conversations. A trainer keeps a vector for each."""
 LIMIT = 18
-"""The most bytes per parameter that a node keeps in RAM, unless its user forbids offloading."""
+"""The most bytes per parameter that a node keeps in RAM, unless the machine has room for all its vectors."""
 HEADROOM = 0.9
 """The share of the available RAM above which a node offloads by itself."""
 EVENTS = 128_000_000
@@ -213,11 +213,9 @@ def host_memory(
 def disk_space(shape: ModelShape, settings: HostSettings, *, is_pretrained: bool = False) -> DiskSpace:
     """Return the peak disk space of a node. ``is_pretrained`` says that the model comes from Hugging Face files."""
     vector = 4 * shape.trained
-    offloaded = vector * len(settings.on_disk.intersection(settings.roles))
-    if settings.shares_on_disk:  # The file also has room for the snapshot, in case encoding moves to the host.
-        offloaded += _shared_bytes(shape, settings)
-        if settings.overlap and settings.encodes_on_device:
-            offloaded += vector
+    offloaded = offloaded_bytes(shape, settings)
+    if settings.shares_on_disk and settings.overlap and settings.encodes_on_device:
+        offloaded += vector  # The file also has room for the snapshot, in case encoding moves to the host.
     initial_copy = 0 if shape.frozen else vector
     saved = settings.has_residual + (settings.fragments == 1)
     shelves = settings.in_flight + 1 if settings.is_audited else settings.in_flight
@@ -237,6 +235,17 @@ def commit_bytes(shape: ModelShape, settings: HostSettings) -> int:
     """Return the bytes of one commit's averaged chunks. Low-rank factors count as if they were whole matrices."""
     per_value = averages_codec(settings.codec).average_size(_SAMPLE, settings.group) / _SAMPLE
     return int(per_value * shape.trained / settings.fragments)
+
+
+def contribution_bytes(shape: ModelShape, settings: HostSettings) -> int:
+    """Return the bytes of one member's contribution to a round."""
+    return _group_bytes(shape, replace(settings, group=1))
+
+
+def offloaded_bytes(shape: ModelShape, settings: HostSettings) -> int:
+    """Return the bytes of the memory-mapped vectors that are in use."""
+    permanent = 4 * shape.trained * len(settings.on_disk.intersection(settings.roles))
+    return permanent + _shared_bytes(shape, settings) if settings.shares_on_disk else permanent
 
 
 def offloaded(settings: HostSettings) -> HostSettings:
@@ -262,17 +271,20 @@ def choose_offload(
 ) -> HostSettings:  # fmt: skip
     """Return the settings of ``--offload auto`` on a machine with ``available`` bytes of RAM.
 
-    The other arguments are those of :func:`host_memory`.
+    Every round rewrites the vectors on disk, so they go there only if RAM is short. The other arguments are those of
+    :func:`host_memory`.
     """
-    in_ram = within_limit(shape, settings)
-    needed = host_memory(shape, in_ram, training, is_pretrained=is_pretrained).total
-    return in_ram if needed <= HEADROOM * available or shape.trained <= SMALL else offloaded(settings)
+    for choice in (settings, within_limit(shape, settings)):
+        needed = host_memory(shape, choice, training, is_pretrained=is_pretrained).total
+        if needed <= HEADROOM * available or shape.trained <= SMALL:
+            return choice
+    return offloaded(settings)
 
 
 def _shared_bytes(shape: ModelShape, settings: HostSettings) -> int:
     """Return the bytes that the node shares with its trainer."""
     if settings.encodes_on_device:
-        return 4 * shape.trained + _group_bytes(shape, replace(settings, group=1))
+        return 4 * shape.trained + contribution_bytes(shape, settings)
     return 4 * shape.trained * (1 + settings.overlap)
 
 

@@ -16,6 +16,9 @@ EXTRA_SHARE = 0.3
 STARTS_PER_DOUBLING = 1.4
 """Faster nodes take over from slower ones, so with 8 = 2³ nodes, one starts at up to 3 · 1.4 places in an epoch."""
 STEP_MB = 10
+TOKEN_BYTES = 4
+RECOMPRESSED = 1.2
+"""The assumed size of an unpacked shard, which is compressed in small blocks, relative to its download."""
 
 
 @dataclass(frozen=True)
@@ -75,6 +78,14 @@ class DataCost:
         extra = max(affordable, starts * self.least_window)
         passes = 1 if self.is_kept else max(math.ceil(tokens / self.epoch_tokens), 1)
         return min(needed + extra, passes * self.size)
+
+    def written(self, tokens: float, nodes: int) -> float:
+        """Return what such a node writes to its cache: the downloads, their unpacked copies and the tokens."""
+        if not self.bytes_per_token:
+            return 0.0
+        download = self.download(tokens, nodes)
+        unpacked = RECOMPRESSED * download if self.file else 0.0
+        return download + unpacked + TOKEN_BYTES * download / self.bytes_per_token
 
     @property
     def is_kept(self) -> bool:

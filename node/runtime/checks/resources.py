@@ -74,6 +74,8 @@ class Needs:
     device: Fit | None
     """How training fits on the device, or None on a CPU without ``--device-memory``."""
     findings: tuple[Finding, ...]
+    shape: ModelShape | None = None
+    """The model or the stage that these figures describe."""
 
     @property
     def errors(self) -> list[Finding]:
@@ -284,7 +286,7 @@ def assess(
     if is_volatile and (settings.is_offloaded or memory.total + disk.state_folder > free):
         message = f"{folder} is on a file system in RAM, so its {human_bytes(disk.state_folder)} of files take memory"
         findings.append(Finding("disk", "warning", message, "choose a folder on a disk with --state"))
-    return Needs(settings, memory, disk, fitted if is_planned else None, tuple(findings))
+    return Needs(settings, memory, disk, fitted if is_planned else None, tuple(findings), shape)
 
 
 def hardware_of(gpu: Gpu) -> Hardware:

@@ -80,13 +80,12 @@ class CheckpointSaver:
             await offload(self._store.tidy, position.head, in_use.checkpoints, in_use.since)
         except REFUSED as error:
             self._events("warning", message=f"no checkpoint was written: {error}")
-            return
-        # The residual is valid for this head only. A restart before the next commit uses it, and a later one starts
-        # without.
-        await self.save_residual()
 
     async def save_residual(self) -> None:
-        """Save the residual of the head, from the replica or the on-device encoder, unless the run has finished."""
+        """Save the residual of the head, from the replica or the on-device encoder, unless the run has finished.
+
+        The next commit makes it invalid, so it is worth writing only when the peer leaves.
+        """
         if self._context.finished:
             return
         commit_id = self._context.head.id

@@ -64,7 +64,9 @@ def test_data_that_are_not_pinned_are_refused_by_nodes_and_bootstrap_peers(sourc
 
 
 def test_a_small_model_is_saved_often_and_a_large_one_does_not_wear_out_the_disk() -> None:
-    assert [saving_every(parameters) for parameters in (10**5, 10**8, 10**10)] == [5.0, 400.0, 900.0]
+    assert saving_every(10**5) == 5.0
+    for parameters in (10**7, 10**8, 10**10):  # A save and its scratch copy take 8 bytes for each.
+        assert 8 * parameters * 86_400 / saving_every(parameters) == pytest.approx(10e9)
 
 
 class Exports:

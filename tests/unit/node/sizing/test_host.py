@@ -50,7 +50,7 @@ def test_the_table_in_the_manual_equals_the_calculation():
 def test_every_kind_of_node_stays_within_the_limits(codec):
     for overlap, on_gpu, encodes in product([False, True], repeat=3):
         settings = HostSettings(codec, group=16, overlap=overlap, on_gpu=on_gpu, encodes_on_device=encodes)
-        chosen = choose_offload(BILLION, settings, float("inf"))
+        chosen = host.within_limit(BILLION, settings)
         assert not chosen.is_offloaded
         assert host_memory(BILLION, chosen).node <= 18 * 10**9 + FIXED
         assert host_memory(BILLION, offloaded(settings)).node <= 4 * 10**9 + FIXED + HELD_BYTES
@@ -80,7 +80,11 @@ def test_the_disk_is_used_only_when_it_is_needed():
     needed = host_memory(BILLION, plain).total
     assert choose_offload(BILLION, plain, 1.2 * needed) == plain
     assert choose_offload(BILLION, plain, needed).is_offloaded
-    assert host.within_limit(BILLION, HostSettings(overlap=True)).on_disk == {"residual"}
+    overlapping = HostSettings(overlap=True)
+    needed = host_memory(BILLION, overlapping).total
+    assert choose_offload(BILLION, overlapping, 1.2 * needed) == overlapping
+    assert choose_offload(BILLION, overlapping, needed).on_disk == {"residual"}
+    assert choose_offload(BILLION, overlapping, 0.8 * needed).is_offloaded
 
 
 def test_offloading_moves_the_same_bytes_from_ram_to_disk():
