@@ -16,6 +16,7 @@ NAMES = ("p0", "p1", "p2")
 EVERY = 12
 
 
+@pytest.mark.long_after(2)
 @pytest.mark.parametrize("step", [EVERY - 1, EVERY, 2 * EVERY - 1])
 @pytest.mark.parametrize("fragments", [1, 2])
 def test_a_power_cut_of_all_nodes_loses_no_commit(step: int, fragments: int) -> None:
@@ -23,7 +24,7 @@ def test_a_power_cut_of_all_nodes_loses_no_commit(step: int, fragments: int) -> 
     run = manifest(
         codec={"name": "int4"},
         round={"fragments": fragments},
-        state={"checkpoint_every": EVERY, "layers": [500, 500]},
+        state={"checkpoint_every": EVERY},
         budget={"rounds": 30 // fragments},
     )
     swarm = Swarm(run, seed=step, keep_every=3600.0)
@@ -46,9 +47,8 @@ def test_a_power_cut_of_all_nodes_loses_no_commit(step: int, fragments: int) -> 
             while not all(swarm.life(name).done for name in NAMES):
                 await asyncio.sleep(0.5)
         for name in NAMES:
-            peer = swarm.life(name).peer
-            assert peer.finished
-            assert [event["height"] for event in swarm.life(name).events_of("resumed")] == [head.height]
+            assert swarm.life(name).peer.finished
+        assert [fields["height"] for _, _, fields in swarm.named("resumed")] == [head.height] * len(NAMES)
         assert len({swarm.life(name).peer.head for name in NAMES}) == 1
 
     swarm.network.run(main())

@@ -25,7 +25,7 @@ BILLION = {"preset": "1b", "nodes": 30, "days": 14, "gpu": "rtx4090"}
 
 @functools.cache
 def plan(**options):
-    return plan_for_host(PlanOptions.read(options))
+    return plan_for_host(PlanOptions.read(options).with_tokenizer(expects_text=True))
 
 
 def test_the_parts_follow_the_rounds_of_a_day():
@@ -61,7 +61,7 @@ def test_the_plans_of_the_manual_write_less_than_50_gb_a_day(options):
 
 @pytest.mark.slow
 def test_a_given_interval_stays():
-    planned = plan_for_host(PlanOptions.read(FAST_CARDS | {"set": ["state.checkpoint_every=10"]}))
+    planned = plan(**FAST_CARDS, settings=("state.checkpoint_every=10",))
     assert disk_wear.to_json(planned.found)["per_day"] > 100e9
     assert planned.found.join < plan(**FAST_CARDS).found.join
     assert planned.found.needs[0].disk < plan(**FAST_CARDS).found.needs[0].disk
