@@ -50,13 +50,13 @@ def describe(found: Prediction) -> str | None:
         return None
     writes = writes_of(found, _busiest(found))
     share = min(found.finish / DAY, 1)
-    period = "a day" if share == 1 else "in the whole run"
-    text = f"about {human_bytes(share * writes.total)} {period} on a node"
+    period = "a day on a node" if share == 1 else "on a node in the whole run"
+    text = f"about {human_bytes(share * writes.total)} {period}"
     if share * writes.total >= DAILY_WRITES:
         if writes.offloaded:
-            text += f", of which more RAM would save {human_bytes(share * writes.offloaded)}"
+            text += f" (more RAM would save {human_bytes(share * writes.offloaded)})"
         elif 2 * writes.data > writes.total:
-            text += ", mostly training data"
+            text += " (mostly training data)"
     return f"{text}, and up to {human_bytes(_pause(found))} for each pause"
 
 
