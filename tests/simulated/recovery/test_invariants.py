@@ -372,8 +372,8 @@ def test_a_restarted_peer_resumes_from_its_disk() -> None:
 
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("delay", [0.1, 3.0])
-def test_the_residual_is_kept_with_the_checkpoint_of_its_commit(delay: float) -> None:
-    """A crash before the next commit finds it again; after that it belongs to no head that there is, and is dropped."""
+def test_a_peer_that_has_crashed_continues_without_its_residual(delay: float) -> None:
+    """Only a peer that leaves saves it, so it is gone whether the head is that of a checkpoint or a later one."""
     swarm = build(3, seed=7, budget={"rounds": 9}, codec={"name": "int4"})
     kept: list[bool] = []
 
@@ -396,7 +396,7 @@ def test_the_residual_is_kept_with_the_checkpoint_of_its_commit(delay: float) ->
 
     swarm.network.run(main())
     assert swarm.violations == []
-    assert kept == [delay < 1]
+    assert kept == [False]
 
 
 @pytest.mark.slow

@@ -345,13 +345,13 @@ def test_the_residual_is_saved_and_restored_with_its_commit() -> None:
 def test_a_saved_residual_is_dropped_on_restart_if_it_was_already_averaged(
     kind: type[Mixed], killed: bool, back: float
 ) -> None:
-    """A peer dies in a round, or is told to leave, and finds the residual of its head on the disk; the others commit
-    with what it had sent, and perhaps more before it is back. No inner steps were saved: that is done now and then, and
-    never with several fragments."""
+    """A peer is told to leave in a round, and finds the residual of its head on the disk; the others commit with what
+    it had sent, and perhaps more before it is back. A peer that is killed has saved no residual. No inner steps were
+    saved: that is done now and then, and never with several fragments."""
     # With some seeds it is back in time to be in the commit after all, which is no such case.
     found = next(found for seed in range(6) if (found := residuals_of_another_life(kind, killed, back, seed)))
     assert (True, False) in found
-    assert found <= {(True, False), (False, True)}
+    assert found <= {(True, False), (False, not killed)}
 
 
 def residuals_of_another_life(kind: type[Mixed], killed: bool, back: float, seed: int) -> set[tuple[bool, bool]]:
@@ -457,12 +457,29 @@ def test_a_failed_device_read_skips_saving_and_the_peer_continues() -> None:
     run(swarm)
     said = [fields["message"] for _, name, fields in swarm.named("warning") if name == "p2"]
     assert "the inner steps since the last commit were not saved: the device did not give it" in said
-    assert "the residual was not saved: the device did not give it" in said
     assert not [message for message in said if "checkpoint" in message or "not hand over" in message]
     assert not saved
     late = [f for _, name, f in swarm.named("commit") if name == "p2" and f["outer_step"] > 4]
     assert late
     assert all(fields["contributors"].get("sim-p2") == 1 for fields in late)
+
+
+def test_a_failed_device_read_at_exit_only_warns() -> None:
+    swarm = swarm_of(Mixed, budget={"rounds": 30})
+
+    async def main() -> None:
+        while swarm.life("p2").peer.head.outer_step < 3:
+            await asyncio.sleep(0.05)
+        await asyncio.sleep(0.5)
+        encoder = device_of(swarm, "p2").encoder
+        assert encoder is not None
+        encoder.fail_reads = True
+        assert await swarm.shut_down(10.0) == []
+
+    swarm.network.run(main())
+    said = [fields["message"] for _, name, fields in swarm.named("warning") if name == "p2"]
+    assert "the residual was not saved: the device did not give it" in said
+    assert swarm.violations == []
 
 
 @pytest.mark.long
