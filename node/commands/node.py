@@ -84,7 +84,7 @@ def node(
             "How often to save uncommitted progress, at 4 bytes per parameter; 0 disables it.",
             "SECONDS",
             env=True,
-            default="5s to 15min, depending on the model's size",
+            default="from 5s for a tiny model to hours for a large one",
             min=0,
         ),
     ] = None,

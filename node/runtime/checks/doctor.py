@@ -70,6 +70,7 @@ from ..session import IDENTITY_FILE, MANIFEST_FILE, data_of
 from .arrangement import examine_cards
 from .benchmark import Benchmark
 from .benchmark import benchmark as run_benchmark
+from .disk_wear import check_writes
 from .own_pc import check_own_pc
 from .packets import check_packets
 from .peer_files import FileCheck
@@ -97,6 +98,8 @@ class Report:
     needs: Needs | None = None
     survey: Survey = field(default_factory=Survey)
     benchmark: Benchmark | None = None
+    round_seconds: float = 0.0
+    """The time from one commit of the run to the next, or 0 if it is unknown."""
 
     def add(self, finding: Finding) -> None:
         self.findings.append(finding)
@@ -382,7 +385,7 @@ async def _check_network(options: NodeOptions, scratch: Path, report: Report, *,
         report.add(await _check_clock(client.transport))
         texts = PageTexts(scratch, manifest, Recruiting())
         await texts.fetch(client.transport, address.peer_ids)
-        report.add(await _check_traffic(client, manifest, texts.shown, options.timeout))
+        await _check_traffic(client, manifest, texts.shown, options.timeout, report)
         report.add(await _check_reachability(client.transport, options, can_listen=can_listen))
         if is_admitted:
             peers = [*address.with_peers(log.newest.bootstrap).peer_ids, *client.transport.contacts()]
@@ -471,7 +474,9 @@ async def _check_files(check: FileCheck, manifest: Manifest, options: NodeOption
     return report.add(failure)
 
 
-async def _check_traffic(client: RunClient, manifest: Manifest, shown: Recruiting, timeout: float) -> Finding:
+async def _check_traffic(
+    client: RunClient, manifest: Manifest, shown: Recruiting, timeout: float, report: Report
+) -> None:
     """Say how much traffic a month takes, by the server's plan and at the speed of the present nodes."""
     rules = manifest.round
     step_times: list[float] = []
@@ -486,7 +491,8 @@ async def _check_traffic(client: RunClient, manifest: Manifest, shown: Recruitin
         median_step_time = step_times[len(step_times) // 2]
         seconds = median_step_time * rules.inner_steps / rules.fragments
     traffic = describe_traffic(round_bytes(manifest), use, seconds, shown.texts()["planned_traffic"])
-    return Finding("traffic", "ok", traffic[0].lower() + traffic[1:])
+    report.add(Finding("traffic", "ok", traffic[0].lower() + traffic[1:]))
+    report.round_seconds = use.seconds / use.rounds / rules.fragments if use is not None else seconds
 
 
 async def _check_clock(transport: HivemindTransport) -> Finding:
@@ -558,7 +564,7 @@ def _check_run(manifest: Manifest, options: NodeOptions, report: Report, process
     except AtollError as error:
         report.add(Finding.of_error("model", error))
         return []
-    return list(report.needs.findings)
+    return [*report.needs.findings, check_writes(report.needs, report.round_seconds, options.keep_every)]
 
 
 def _check_ban(manifest: Manifest, key: Path) -> Finding | None:
