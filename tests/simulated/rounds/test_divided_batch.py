@@ -323,3 +323,21 @@ def test_a_run_finishes_if_more_nodes_start_at_once_than_it_has_seats(places, pr
     run = planned(places, rounds=4, max_group=places, quorum=places)
     bodies = play(started(run, [0.2] * present))
     assert [len(body.seal.members) for body in bodies] == [places] * 4
+
+
+@pytest.mark.parametrize("seconds", [6, 25], ids=["within a round", "for several rounds"])
+def test_a_node_that_has_rested_keeps_its_batch(seconds):
+    """A round takes 8 s, and the pause begins 1 s into one."""
+    swarm = started(planned(rounds=9), [0.4] * 4, log=False, rests=True)
+
+    async def main():
+        await reach(swarm, 3)
+        await asyncio.sleep(1)
+        swarm.pause("p0", "a game")
+        await asyncio.sleep(seconds)
+        swarm.pause("p0", "")
+        await reach(swarm, 8)
+
+    own = [batches(swarm, body).get("p0") for body in play(swarm, main())[4:]]
+    assert len(list(filter(None, own))) >= 2
+    assert min(filter(None, own)) >= 0.9 * BATCH
