@@ -33,7 +33,7 @@ def follow_owner(ctx: typer.Context, flags: NodeFlags) -> int:
     given = {name: value for name, value in ctx.params.items() if _is_given(ctx, name)}
     unused = [f"--{name.replace('_', '-')}" for name in OF_THE_FIRST_RUN if name in given]
     if unused:
-        print_warning(f"{' and '.join(unused)}: only for run {position.lineage.runs[0][:12]}, and for no later run")
+        print_warning(f"only run {position.lineage.runs[0][:12]} gets {' and '.join(unused)}, and later runs do not")
 
     def attempt() -> Attempt:
         left_out = ("follow", "log", *(OF_THE_FIRST_RUN if position.lineage.has_moved else ()))

@@ -581,7 +581,7 @@ class Steering:
         if nodes | followed:
             say(f"{len(followed)} of {several(len(nodes | followed), 'node')} followed{rest}")
         elif phase.state == "running" and proposal.is_after_end:
-            say("the volunteers' nodes exited when the run ended; ask them to run their `atoll node` command again")
+            say("nodes exited when the run ended, unless they have --follow; ask their owners to start them again")
         else:
             say("no node is present; nodes follow when they start")
         return fields | {"given_to": len(given), "nodes": len(nodes | followed), "followed": len(followed)}

@@ -28,6 +28,7 @@ from atoll.protocol.base.shutdown import aside, ending
 from atoll.protocol.base.state_folder import StateFolder
 from atoll.protocol.wire.identity import load_identity
 
+from ..obstacles import RECOVERED_AFTER
 from ..session import IDENTITY_FILE
 from .attempt import Attempt, Outcome
 from .position import Position
@@ -72,9 +73,12 @@ class Follower:
                 self._move(self._next)
                 is_retry = False
             offer = self._offer()
+            began = time.monotonic()
             outcome = await self._take_part(is_silent=is_retry)
             if outcome is None:
                 continue
+            if outcome.is_run_over or time.monotonic() - began > RECOVERED_AFTER:
+                self._forget_failures()
             if outcome.is_run_over:
                 await self._wait_after_end(max(outcome.last_phase, offer[1]))
             elif outcome.code == 0:  # Another process has stopped the node.
@@ -83,6 +87,10 @@ class Follower:
                 self._check_outlasted(outcome)
                 await self._wait_after_failure(outcome, offer)
             is_retry = not outcome.is_run_over
+
+    def _forget_failures(self) -> None:
+        self._said.clear()
+        self._retry_after = FIRST_RETRY
 
     def _offer(self) -> tuple[str, int]:
         """Return what an organiser can change to let a waiting node in: the address and the number of the phase."""
@@ -119,8 +127,6 @@ class Follower:
     async def _wait_after_end(self, last_phase: int) -> None:
         position = self._position
         reason = f"run {position.run[:12]} has ended, and its owner's next run will appear at {position.page}"
-        self._said.clear()
-        self._retry_after = FIRST_RETRY
         with self._resting("waiting", reason, topic="end") as log:
             await self._look_until(lambda: self._offer()[1] > last_phase, partial(log.write, "state", state="finished"))
 
@@ -146,7 +152,7 @@ class Follower:
             return f"A new run never gets --data by itself; to allow it, delete {position.lineage_file} and restart. "
         has_tickets = self._shown is not None and self._shown.has_tickets
         if outcome.code == NetworkError.exit_code and has_tickets and position.address.invitation is None:
-            return "If you get an invitation, restart the node with it in place of the URL, and keep --follow. "
+            return "If you get an invitation, keep --follow when you restart the node with it. "
         return ""
 
     @contextlib.contextmanager
@@ -169,8 +175,7 @@ class Follower:
         position.move(shown.address)
         self._shown = shown
         self._next = None
-        self._said.clear()
-        self._retry_after = FIRST_RETRY
+        self._forget_failures()
         with contextlib.closing(EventLog(position.folder / EVENT_FILE, self._peer())) as log:
             log.write("next_run", run=position.run, left=left)
         self._say_once("move", "next_run", run=position.run, left=left)
