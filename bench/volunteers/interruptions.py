@@ -1,7 +1,7 @@
 """Simulates a run of two weeks whose volunteers also use their PCs: ``python -m bench.volunteers.interruptions``.
 
-The plan is that of ``atoll host --preset 150m --nodes 12 --days 14``, at its real scale. A case is a list of
-conditions, such as ``interrupted+churn``:
+The plan is that of ``atoll host --preset 150m --nodes 12 --days 14 --gpu rtx3060``, at its real scale. A case is a
+list of conditions, such as ``interrupted+churn``:
 
 - ``interrupted``: every node rests for 20 minutes in each hour, beginning at a minute of its own.
 - ``together``: all nodes rest in the same 20 minutes.
@@ -26,10 +26,12 @@ from tests.churn.scenarios import ORDINARY_BACK, ORDINARY_EVERY, Card, Scenario,
 from tests.churn.trial import ScenarioTrial
 from tests.simulated.schedules import ORDINARY, draw_schedule
 
+from atoll.node.planning.machines import GPUS
+
 from ..support.common import Row, table
 
 CASES = ("steady", "interrupted", "together", "churn", "slow", "churn+slow", "interrupted+churn+slow")
-CARDS = (Card("rtx3090"),) * 12
+NODES = 12
 VOCABULARY = "model.vocab=49152"
 """That of the default tokenizer, which the plan would otherwise have to download."""
 HOUR = 3600.0
@@ -45,9 +47,10 @@ COLUMNS = [
 ]
 
 
-def world_with(conditions: list[str], seed: int, rounds: int, settings: list[str]) -> World:
-    cards = with_slow_third(CARDS) if "slow" in conditions else CARDS
-    world = world_of(Scenario("", {"preset": "150m", "days": 14.0}, CARDS, cards), rounds, (VOCABULARY, *settings))
+def world_with(conditions: list[str], gpu: str, seed: int, rounds: int, settings: list[str]) -> World:
+    planned = (Card(gpu),) * NODES
+    cards = with_slow_third(planned) if "slow" in conditions else planned
+    world = world_of(Scenario("", {"preset": "150m", "days": 14.0}, planned, cards), rounds, (VOCABULARY, *settings))
     if "churn" not in conditions:
         return world
     length = world.round_seconds
@@ -71,9 +74,9 @@ def interrupt_hourly(trial: ScenarioTrial, name: str, start: float) -> None:
     loop.kernel_at(start, begin)
 
 
-def simulate(case: str, seed: int, rounds: int, settings: list[str]) -> Row:
+def simulate(case: str, gpu: str, seed: int, rounds: int, settings: list[str]) -> Row:
     conditions = case.split("+")
-    world = world_with(conditions, seed, rounds, settings)
+    world = world_with(conditions, gpu, seed, rounds, settings)
     trial = ScenarioTrial(parse(["--scenario", "150m"]), seed, world)  # The scenario only selects the world's faults.
     rng = random.Random(f"interruptions {seed}")
     common_start = rng.uniform(0, HOUR)
@@ -93,6 +96,7 @@ def simulate(case: str, seed: int, rounds: int, settings: list[str]) -> Row:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.volunteers.interruptions", description=__doc__)
     parser.add_argument("cases", nargs="*", metavar="CASE", help=f"any of {', '.join(CASES)}; by default all")
+    parser.add_argument("--gpu", choices=GPUS, default="rtx3060")
     parser.add_argument("--rounds", type=int, default=8)
     parser.add_argument("--seeds", type=int, default=1)
     parser.add_argument("--set", action="append", default=[], metavar="FIELD=VALUE", help="a setting of the plan")
@@ -102,7 +106,7 @@ def main() -> int:
             parser.error(f"there is no case {case}; the cases are {', '.join(CASES)}")
     rows = []
     for case in options.cases or CASES:
-        found = [simulate(case, seed, options.rounds, options.set) for seed in range(options.seeds)]
+        found = [simulate(case, options.gpu, seed, options.rounds, options.set) for seed in range(options.seeds)]
         means = {key: statistics.fmean(row[key] for row in found) for key in found[0]}
         rows.append({"case": case, "worst": min(row["merged"] for row in found), **means})
     print(table(rows, COLUMNS))
