@@ -45,6 +45,8 @@ from ..support.common import Row, stamp
 
 WINDOW = 30.0
 """Seconds. Rounds go by time, so that each window has as many of them."""
+SIGNALS = {"busy": "--give-way", "named": "--pause-for=game"}
+"""The kinds of programs to which the node gives way, each with its option."""
 BUSY_PROCESSES = 20
 
 
@@ -90,15 +92,15 @@ def _has_ended(pid: int) -> bool:
 
 def give_way(here: Place) -> Row:
     swarm = _swarm(here, inner_steps=100_000, by="time", every=10.0, silence=5.0, quorum=1)
-    other, node = swarm.start("other"), swarm.start("node", "--give-way", "--pause-for", "game")
+    other, node = swarm.start("other"), swarm.start("node", *SIGNALS.values())
     node.wait_for("start"), other.wait_for("start")
     programs = {"busy": [sys.executable, "-S", "-c", "while 1: pass"], "named": [named(here.folder, "game"), 600]}
     found = {}
-    for kind, command in programs.items():
+    for kind in SIGNALS:
         since = time.time()
         other.wait("a round of both", partial(processes.together, other, node, since))
         trainer, began = node.trainer(), time.time()
-        with foreign(*command):
+        with foreign(*programs[kind]):
             until("the trainer's end", partial(_has_ended, trainer), 60)
             freed = time.time() - began
             node.next("rest", step="left")

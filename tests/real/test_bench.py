@@ -34,6 +34,7 @@ TINY = {
     "codecs": ("--elements 1048576 --threads 1 --seconds 0.001 --codecs int8 --implementations numba", ""),
     "data_download": ("--nodes 2 --seconds 15 --files 6 --megabytes 1 --train 2 --download 0.1", ""),
     "data_memory": ("--small 1 --large 2", ""),
+    "disk_writes": ("--fragments 1", "bench.INTERVALS = 1"),
     "finetune averages": (
         "",
         "part = bench.lost_averages; part.MODEL, part.HELD_OUT = MODEL, 2; "
@@ -61,6 +62,7 @@ TINY = {
     "finetune speed": ("", "bench.LORA[1] = bench.FULL[1] = MODEL"),
     "finetune turns": ("", "bench.LORA[1] = bench.CHAT[1] = MODEL; bench.QUESTIONS = 2"),
     "volunteers.guest busy": ("", "bench.BUSY_PROCESSES = 1"),
+    "volunteers.guest give-way": ("", "del bench.SIGNALS['busy']"),  # Other tests load the CPU.
     "volunteers.guest pause": ("", "bench.WINDOW = 10.0"),
     "volunteers.guest ranks": ("", ""),
     "quality.api_styles": ("accelerate --codec default", 'bench.STYLES["accelerate"].options["rounds"] = 1'),
@@ -121,6 +123,7 @@ TINY = {
     "volunteers.goodput": (
         "--links 0.5 --nodes 3 --mbit 40 --tokens 1000000", "sys.argv += ['--seconds', str(45 * SLOWNESS)]"
     ),
+    "volunteers.interruptions": ("", "bench.NODES = 6; sys.argv[1:] = [bench.CASES[-1], '--rounds', '2']"),
     "volunteers.real_tuning": ("--seconds 90", ""),
     "volunteers.attendance": ("weekends", ""),
     "volunteers.simulated_tuning": ("full-relay --rounds 5", ""),

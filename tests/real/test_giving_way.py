@@ -39,7 +39,6 @@ psutil.pids = pids_of_this_test
 """
 
 
-@pytest.mark.long
 @pytest.mark.cold
 def test_a_node_gives_way_to_a_busy_program_and_a_named_one_but_not_to_another_node(tmp_path, monkeypatch):
     def status(*words):

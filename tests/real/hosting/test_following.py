@@ -18,7 +18,6 @@ from .owner_commands import atoll
 
 pytestmark = [
     pytest.mark.real,
-    pytest.mark.long,
     pytest.mark.cold,
     pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc"),
 ]

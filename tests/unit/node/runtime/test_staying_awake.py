@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import getpass
 import os
+import shutil
 import subprocess
 
 import pytest
@@ -113,3 +114,27 @@ def test_the_printed_commands_give_windows_what_the_doctor_misses_and_can_be_und
     assert [finding.status for finding in own_pc._check_wsl_service()] == ["ok"]
     subprocess.run(remove, shell=True, check=True)
     assert [finding.fix for finding in own_pc._check_wsl_service()] == [add]
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not shutil.which("wine"), reason="needs wine")
+def test_wines_registry_takes_the_printed_commands(tmp_path, monkeypatch):
+    def shell(command):
+        subprocess.run(command, shell=True, check=True, timeout=120)
+
+    monkeypatch.setenv("WSL_DISTRO_NAME", "Ubuntu-24.04")
+    monkeypatch.setenv("WINEPREFIX", str(tmp_path / "wine"))
+    monkeypatch.setenv("WINEDLLOVERRIDES", "mscoree,mshtml=")  # Wine would offer to download them.
+    script(windows.SYSTEM_FOLDER / "reg.exe", 'exec wine reg "$@"')
+    commands = wsl_startup.commands()
+    try:
+        shell("wine wineboot --init")
+        assert not wsl_startup.has_entry()
+        shell(commands.add)
+        assert wsl_startup.has_entry()
+        stored = windows.run("reg.exe", "query", wsl_startup.RUN_KEY).stdout
+        assert f"Hidden wsl.exe '-d Ubuntu-24.04 --exec {' '.join(wsl_startup.KEEPER)}'" in stored
+        shell(commands.remove)
+        assert not wsl_startup.has_entry()
+    finally:
+        shell("wineserver --wait")
