@@ -44,12 +44,14 @@ def writes_of(found: Prediction, kind: int) -> DiskWrites:
     return DiskWrites(**parts | {"data": writes.data})  # Only the first stage reads the data.
 
 
-def describe(found: Prediction) -> str | None:
-    """Say what the busiest node writes, unless the run cannot finish."""
+def describe(found: Prediction, *, unless_below: float = 0.0) -> str | None:
+    """Say what the busiest node writes, unless that is below so many bytes or the run cannot finish."""
     if not _finishes(found):
         return None
     writes = writes_of(found, _busiest(found))
     share = min(found.finish / DAY, 1)
+    if share * writes.total < unless_below:
+        return None
     period = "a day on a node" if share == 1 else "on a node in the whole run"
     text = f"about {human_bytes(share * writes.total)} {period}"
     if share * writes.total >= DAILY_WRITES:

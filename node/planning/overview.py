@@ -19,6 +19,8 @@ from .units import LARGEST_BYTE_VOCABULARY, count, duration
 
 WIDTH = 100
 TITLE_WIDTH = 16
+NOTABLE_WRITES = 1e9
+"""Fewer bytes in a day, or in a shorter run, wear no disk. Only ``--verbose`` states them."""
 
 
 def plan_lines(plan: Plan) -> list[str]:
@@ -28,7 +30,8 @@ def plan_lines(plan: Plan) -> list[str]:
     if not found.fits:
         return [*_table(rows), *report.misfit_lines(found)]
     rows["a node uses"] = _needs(found)
-    if writes := disk_wear.describe(found):
+    writes = disk_wear.describe(found, unless_below=NOTABLE_WRITES)
+    if writes:
         rows["disk writes"] = writes
     rows["time to finish"] = _time(plan)
     if plan.waits or round(found.compute_share, 2) < 1:

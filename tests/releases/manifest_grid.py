@@ -24,7 +24,9 @@ from .released import FIXTURES, TREE, extract
 
 LIMIT = "--set protocol=8"
 """Added to every command that names no protocol."""
-SEARCHED = "--codec int8 --inner-steps 40 --batch 8 --overlap 0 --fragments 1 --max-group 16"
+SEARCHED = (
+    "--codec int8 --inner-steps 40 --batch 8 --overlap 0 --fragments 1 --max-group 16 --set state.checkpoint_every=10"
+)
 """Put before the options of every plan, which take precedence."""
 OLD_EPOCHS = "--epochs 3"
 """Added to every command that fine-tunes without a length, because few examples now get more epochs."""

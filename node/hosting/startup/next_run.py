@@ -132,9 +132,9 @@ def sign_succession(host: Host, manifest: Manifest, key: Path | None) -> None:
         except OSError as error:
             raise folder_error(earlier.folder.path, error) from None
     if any(getattr(host.options, name) != getattr(earlier.settings.options, name) for name in ("public_name", "http")):
-        print_warning("--public-name or --http has changed; nodes with --follow ask only the URL that they were given")
+        print_warning("--public-name or --http has changed; `atoll node --follow` asks only the URL that it was given")
     host.command_line.say(
-        f"nodes with --follow go on from run {earlier.manifest.run_id.hex()[:12]} to this one, which you later "
+        f"`atoll node --follow` goes on from run {earlier.manifest.run_id.hex()[:12]} to this one, which you later "
         f"resume with `{folder.start_command}`"
     )
 

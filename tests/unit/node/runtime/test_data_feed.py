@@ -114,7 +114,7 @@ def test_a_full_cache_keeps_the_files_that_take_turns(tmp_path, monkeypatch):
                     await asyncio.sleep(0.01)
             task.cancel()
             await asyncio.wait([task])
-            assert len(list(feed._cache.shards.glob("*.jsonl"))) == 24
+            assert len(list(feed._cache.shards.glob("*.chunks"))) == 24
             assert len(list(feed._cache.shards.glob("*.tokens"))) <= 8
             await feed.prepare_validation()
             assert all(feed._cache.tokens(part).exists() for part in feed._schedule.validation)
