@@ -84,7 +84,7 @@ def node(
             "How often to save uncommitted progress, at 4 bytes per parameter; 0 disables it.",
             "SECONDS",
             env=True,
-            default="5s to 15min, depending on the model's size",
+            default="from 5s for a tiny model to hours for a large one",
             min=0,
         ),
     ] = None,
@@ -126,6 +126,19 @@ def node(
     precision: PrecisionOption = "auto",
     verbose: DetailsOption = False,
     upnp: UpnpOption = False,
+    follow: Annotated[
+        bool, option("--follow", "Wait for the owner's next run when this one ends, and join it.", env=True)
+    ] = False,
+    give_way: Annotated[
+        bool,
+        device_option(
+            "--give-way", "Pause while another program loads the GPU, and on battery. A CPU node watches the CPU."
+        ),
+    ] = False,
+    pause_for: Annotated[
+        list[str] | None,
+        device_option("--pause-for", "Pause while this program runs. In WSL2 also in Windows; repeatable.", "NAME"),
+    ] = None,
 ) -> int:
     """Join a run and train on this machine.
 
@@ -143,6 +156,8 @@ def node(
       atoll node ADDRESS --listen 31337 --announce home.example.org:31337
 
       atoll node ADDRESS --device-memory 8GiB --max-upload 20Mbit --http 8080
+
+      atoll node URL --give-way --pause-for blender --follow --service systemd
 
       atoll node ADDRESS --hours 22:00-07:00 --max-traffic 200GB
 
@@ -188,12 +203,20 @@ def node(
         hours=hours,
         max_traffic=max_traffic,
         precision=precision,
+        give_way=give_way,
+        pause_for=pause_for,
     )
+    if follow:
+        from .node_follow import follow_owner, in_first_run
+
+        if service is None:
+            return follow_owner(ctx, flags)
+        flags = in_first_run(flags)
     options = replace(checked_options(flags), is_verbose=verbose)
     ctx.obj["state"] = options.state
     if service is not None:
         from atoll.node.hosting.service import write_node_agent, write_user_unit
-        from atoll.node.hosting.service_manager import service_warnings
+        from atoll.node.hosting.service_manager import service_warnings, windows_steps
         from atoll.protocol.wire.address import RunAddress
 
         # The service gets the options that differ from their defaults, but not --service itself.
@@ -208,6 +231,8 @@ def node(
         for message in service_warnings(service):
             print_warning(message)
         typer.echo(f"{written.outcome} Start it with:\n  {written.start}\nFollow it with:\n  {written.logs}")
+        for sentence, *commands in windows_steps():
+            typer.echo("\n  ".join([sentence, *commands]))
         return 0
     from atoll.node.hub.login import expiry_warning
     from atoll.node.runtime.daemon import run_node

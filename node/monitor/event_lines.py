@@ -186,7 +186,7 @@ def _describe_rest(event: dict[str, Any]) -> str:
     if event.get("has_work") and event.get("step") == "freed":
         return f"{RESTS['freed']}; this node stays for the next round, to hand in its last work"
     template = RESTS.get(str(event.get("step")), "")
-    return template.format(event.get("state"), event.get("reason"))
+    return template.format(event.get("state"), event.get("detail") or event.get("reason"))
 
 
 def describe_phase(event: dict[str, Any]) -> str:
@@ -394,6 +394,10 @@ _LINES: dict[str, Callable[[dict[str, Any]], str | None]] = {
     "web": lambda event: f"watch the run at {event.get('url')}",
     "state": _describe_state,
     "rest": _describe_rest,
+    "next_run": lambda event: (
+        f"following the owner to run {str(event.get('run'))[:12]}; the files of run {str(event.get('left'))[:12]} "
+        "have been removed"
+    ),
     "warning": lambda event: None if event.get("for_organiser") else f"warning: {event.get('message')}",
     "exit": lambda event: f"exiting: {event.get('reason') or 'done'}",
     # The network

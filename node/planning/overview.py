@@ -9,7 +9,7 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import format_rate, human_bytes, several
 from atoll.protocol.rules.pace import acceptable
 
-from . import report
+from . import disk_wear, report
 from .dates import format_date
 from .planner import Plan
 from .prediction import Prediction
@@ -19,6 +19,8 @@ from .units import LARGEST_BYTE_VOCABULARY, count, duration
 
 WIDTH = 100
 TITLE_WIDTH = 16
+NOTABLE_WRITES = 1e9
+"""Fewer bytes in a day, or in a shorter run, wear no disk. Only ``--verbose`` states them."""
 
 
 def plan_lines(plan: Plan) -> list[str]:
@@ -28,6 +30,9 @@ def plan_lines(plan: Plan) -> list[str]:
     if not found.fits:
         return [*_table(rows), *report.misfit_lines(found)]
     rows["a node uses"] = _needs(found)
+    writes = disk_wear.describe(found, unless_below=NOTABLE_WRITES)
+    if writes:
+        rows["disk writes"] = writes
     rows["time to finish"] = _time(plan)
     if plan.waits or round(found.compute_share, 2) < 1:
         rows["compute used"] = f"{found.compute_share:.0%} reaches the model"

@@ -117,6 +117,10 @@ class NodeOptions:
     """Whether the console shows round numbers, outer steps and the traffic."""
     upnp: bool = False
     """Whether to have the router forward the node's port."""
+    give_way: bool = False
+    """Whether to pause while another program loads the node's device, and on battery."""
+    pause_for: tuple[str, ...] = ()
+    """The names of programs that pause the node for as long as they run."""
 
 
 @dataclass(frozen=True)

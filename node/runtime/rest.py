@@ -62,11 +62,16 @@ class Rest:
         self._look_every = look_every
         self.reasons: dict[str, tuple[str, str]] = {}
         """For each cause, the state to show and a sentence for the user. The oldest is shown."""
+        self._details: dict[str, str] = {}
+        """For each cause, a more exact sentence that stays on this machine."""
         self.obstacle: Obstacle | None = None
         """What keeps the node from training. Unlike a reason, it interrupts no attempt, and stays shown during one."""
         self.has_rested = False
+        self._is_returning = False
+        """Whether the node has left the rounds for its owner, and no peer has started since."""
         self._shown = ("", "")
         """The state and the sentence in the last ``rest`` event."""
+        self._shown_detail = ""
         self._step = "over"
         """How far the rest has come: "asked", "freed" (the device), "left" (the rounds), or "over"."""
         self._has_run_ended = False
@@ -82,8 +87,9 @@ class Rest:
         """The state that the node shows while it rests, or else an empty string."""
         return self._shown[0]
 
-    def set(self, cause: str, reason: str, state: str = "paused") -> None:
-        """Rest for ``cause``, or withdraw that cause if ``reason`` is empty."""
+    def set(self, cause: str, reason: str, state: str = "paused", *, detail: str = "") -> None:
+        """Rest for ``cause``, or withdraw that cause if ``reason`` is empty. The run never learns ``detail``."""
+        self._details[cause] = detail
         if reason:
             self.reasons[cause] = state, reason
         else:
@@ -106,17 +112,22 @@ class Rest:
         shown = next(iter(self.reasons.values()), ("", ""))
         if not self.reasons and self.obstacle is not None:
             shown = self.obstacle.lack.value, self.obstacle.public_reason
+        detail = next((self._details[cause] for cause in self.reasons), "")
         if self._has_run_ended:
             shown = ENDED
-        if shown != self._shown:
+            detail = ""
+        if (shown, detail) != (self._shown, self._shown_detail):
             self._shown = shown
+            self._shown_detail = detail
             self._tell("asked" if self._step == "over" else self._step)
             self._changed.pulse()
 
-    def _tell(self, step: str, **fields: bool) -> None:
+    def _tell(self, step: str, **fields: bool | str) -> None:
         """Log a ``rest`` event for this step, or for "over" if no reason is left."""
         self._step = step if self._is_resting else "over"  # A reason may be withdrawn while the trainer is parked.
         state, reason = self._shown
+        if self._shown_detail:
+            fields["detail"] = self._shown_detail
         self._session.event("rest", state=state, reason=reason, step=self._step, **fields)
 
     @contextlib.asynccontextmanager
@@ -152,11 +163,16 @@ class Rest:
         is_parked = False
         # The outer steps seen since the node parked. A long round skips some, so their difference counts no rounds.
         steps_seen: set[int] = set()
+        if self._is_returning and is_whole:
+            self._is_returning = False
+            peer.note_rest()
         while True:
             await self._changed.wait(LOOK_EVERY if self._is_resting else self._look_every)
             if not self.reasons and (reason := peer.standby):
                 self._is_reachable = peer.is_reachable
                 self._stand_by(peer.manifest, peer.directory, has_yielded=reason == YIELDED)
+            if is_parked:
+                peer.note_rest()
             if not self._is_resting:
                 if is_parked:
                     trainer.unpark()
@@ -165,6 +181,7 @@ class Rest:
             if is_whole and not is_parked:
                 if trainer.encoder is not None:
                     await peer.between_rounds(trainer.leave_encoder, GAP_WITHIN)
+                peer.note_rest()
                 async with self._parking:
                     await keeper.park()
                 self._tell("freed", has_work=bool(peer.progress.tokens and peer.company and not peer.finished))
@@ -299,6 +316,7 @@ class Rest:
             tasks.append(queueing)
         assert session.files is not None
         self.has_rested |= bool(self.reasons)
+        self._is_returning |= bool(self.reasons.keys() - {STANDBY})
         session.files.is_serving = False
         self._has_run_ended = False  # Another phase may have begun.
         self._show()
