@@ -10,7 +10,7 @@ from functools import partial
 
 from atoll.node.monitor import standby
 from atoll.protocol.base.aio import Wakeup
-from atoll.protocol.base.errors import ResourceError, TransportError
+from atoll.protocol.base.errors import TransportError
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.membership.admission import TicketAdmission
 from atoll.protocol.membership.directory import Directory
@@ -79,8 +79,6 @@ class Rest:
         self._has_yielded = False
         """Whether the node stands by because it has given up its seat."""
         self._is_reachable = True
-        self._parking = asyncio.Lock()
-        """Held while the trainer is being parked, and while its device is lent."""
 
     @property
     def state(self) -> str:
@@ -182,8 +180,7 @@ class Rest:
                 if trainer.encoder is not None:
                     await peer.between_rounds(trainer.leave_encoder, GAP_WITHIN)
                 peer.note_rest()
-                async with self._parking:
-                    await keeper.park()
+                await keeper.park()
                 self._tell("freed", has_work=bool(peer.progress.tokens and peer.company and not peer.finished))
                 is_parked = True
                 # Look at once when its work has been averaged, or it would join the next round with nothing.
@@ -199,24 +196,6 @@ class Rest:
                 continue
             if not is_whole or (trainer.is_retired and self.reasons):
                 return
-
-    @contextlib.asynccontextmanager
-    async def lending(self, peer: Peer, keeper: TrainerKeeper) -> AsyncIterator[None]:
-        """Free the device for a block, which must end soon if the node gets a :attr:`state`. ``peer`` stays in rounds.
-
-        Raises:
-            ResourceError: The node rests.
-        """
-        async with self._parking:
-            if self._is_resting:
-                raise ResourceError(f"the node is {self.state}")
-            trainer = keeper.trainer
-            try:
-                await keeper.park()
-                yield
-            finally:
-                if not peer.finished:
-                    trainer.unpark()
 
     def _stand_by(self, chain: Manifest, directory: Directory, *, has_yielded: bool) -> None:
         self._has_yielded = has_yielded
