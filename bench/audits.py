@@ -43,7 +43,7 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import torch
 from tests.simulated.audited import CONDUCTS, STEP_TIME, AuditedSwarm, audited, peer_id
-from tests.simulated.learning import Toy
+from tests.simulated.learning import ForgingIsland, Toy
 from tests.simulated.tickets import OWNER
 from tests.support import tiny_chat, tiny_models
 
@@ -164,9 +164,9 @@ STAYS = 3
 def run_partial(seed: int, name: str) -> Row:
     statement = IslandControl._statement
 
-    def with_one_step(control: IslandControl, *arguments: Any) -> Trained:
+    def with_one_step(control: IslandControl, *arguments: Any) -> Trained | None:
         trained = statement(control, *arguments)
-        return Trained(1, trained.spans) if control._context.me == peer_id("p0") else trained
+        return Trained(1, trained.spans) if trained and control._context.me == peer_id("p0") else trained
 
     async def leave(swarm: AuditedSwarm) -> None:
         await swarm.until(lambda: swarm.best.outer_step >= STAYS)
@@ -183,7 +183,9 @@ def run_partial(seed: int, name: str) -> Row:
         record = swarm.records().get("p0")
         real = PARTIAL[name]
         if real is None:
-            real = swarm.life("p0").island.honest_share
+            island = swarm.life("p0").island
+            assert isinstance(island, ForgingIsland)
+            real = island.honest_share
         return {
             "named_at": record.failed[-1].outer_step if record is not None and record.is_named else None,
             "credit": credit_of(swarm, "p0"),
@@ -320,7 +322,7 @@ def run_honest(seed: int, name: str, rounds: int, is_framed: bool) -> Row:
 
 def report_honest(runs_by_name: dict[str, list[Row]]) -> None:
     for name, runs in runs_by_name.items():
-        outcomes = sum((Counter(run["outcomes"]) for run in runs), Counter())
+        outcomes: Counter[str] = sum((Counter(run["outcomes"]) for run in runs), Counter())
         rows = max(sum(run["rows"] for run in runs), 1)
         missed = " and ".join(f"{sum(run['missed'][test] for run in runs) / rows:.0%}" for test in findings.TESTS)
         print(

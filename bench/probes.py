@@ -22,6 +22,7 @@ import sysconfig
 import time
 from collections import Counter
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
@@ -69,14 +70,15 @@ def encoded(update: Floats, random: np.random.Generator) -> Floats:
     codec = get_codec("int2")
     residual = np.zeros_like(update)
     decoded = np.empty_like(update)
-    for sign in [*(random.choice(np.float32([-1, 1]), len(update)) for _ in range(6)), 1]:
+    signs = [random.choice(np.array([-1, 1], np.float32), len(update)) for _ in range(6)]
+    for sign in *signs, np.ones_like(update):
         owed = sign * update + residual
         codec.decode(codec.encode(owed), len(owed), decoded)
         residual = owed - decoded
     return decoded
 
 
-def train_round(model: ModelConfig, samples: ArraySamples) -> dict[str, NDArray[np.generic]]:
+def train_round(model: ModelConfig, samples: ArraySamples) -> dict[str, NDArray[Any]]:
     """Return the weights before a round, its update as it arrives, and its sample units."""
     spec = spec_of(model)
     hidden = sum(tensor.size for tensor in spec.tensors if tensor.name not in spec.embeddings)

@@ -8,7 +8,7 @@ The attacker has the compute of one volunteer, and each of its identities has a 
 slows it down. With a patience of 0, all identities send noise, and they hold every second place in line. With 1 or 3,
 one identity trains until it has passed so many audits and then sends noise, and the next one asks for a seat. They
 should hold at most a quarter of the seats on average and never half, and the loss should end within 3 % of that
-without an attacker. Without one, all nine volunteers should train after at most 25 audits.
+without an attacker. Without one, all nine volunteers should train within 30 rounds.
 
 In the open run, which has the same audits, the impatient attacker keeps :data:`AT_ONCE` identities in the run.
 """
@@ -42,7 +42,6 @@ from .support.options import rows_file
 FOUNDERS = 3
 VOLUNTEERS = 9
 ROUNDS = 80
-"""They give about 40 audits. An identity may need nearly that many to pass three, and only then sends noise."""
 AT_ONCE = 13
 """One more than the honest nodes."""
 RUNS = {

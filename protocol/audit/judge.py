@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
-from msgspec.structs import astuple, replace
+from msgspec.structs import asdict, replace
 
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import encode
@@ -181,7 +181,7 @@ class Judge:
         if has_passed:
             return replace(record, passed=record.passed + 1, checked_tokens=member.credited, checked_step=outer_step)
         if findings.is_short:
-            return ShortRecord(*astuple(record), round(findings.share, 2), findings.phase)
+            return ShortRecord(**asdict(record), share=round(findings.share, 2), phase=findings.phase)
         return record
 
     async def note_delivery(self, delivery: Delivery) -> None:

@@ -118,4 +118,4 @@ def counts_of(claimed: Floats, controls: Floats) -> tuple[Count, Count]:
 
 
 def _known(scores: Floats) -> Floats:
-    return scores[~np.isnan(scores)]
+    return np.extract(~np.isnan(scores), scores)

@@ -54,7 +54,8 @@ class Equipment(ABC):
             shared = self._shared_model()
             if self._device == "cpu" or (self._device == "auto" and not may_have_gpu()):
                 await aside(partial(require_room, self._session.manifest, has_model=shared is not None))
-            self._model = shared or await aside(partial(self._build, await self.spec()))
+            model: HeldModel = shared or await aside(partial(self._build, await self.spec()))
+            self._model = model
         return self._model
 
     async def data(self) -> tuple[Samples, DataFeed | None]:

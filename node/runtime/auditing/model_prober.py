@@ -99,7 +99,7 @@ class ModelProber:
 
     async def _read(self, units: Sequence[int]) -> dict[int, Batch]:
         samples, feed = await self._means.data()
-        rows = {}
+        rows: dict[int, Batch] = {}
         with contextlib.nullcontext() if feed is None else feed.auditing() as audit_feed:
             for part, some in (await self._run(partial(by_part, samples, units))).items():
                 if audit_feed is not None and part is not None:
