@@ -54,8 +54,11 @@ class Equipment(ABC):
             shared = self._shared_model()
             if self._device == "cpu" or (self._device == "auto" and not may_have_gpu()):
                 await aside(partial(require_room, self._session.manifest, has_model=shared is not None))
-            model: HeldModel = shared or await aside(partial(self._build, await self.spec()))
-            self._model = model
+            if shared is None:
+                self._model = await aside(partial(self._build, await self.spec()))
+            else:
+                self._model = shared
+        assert self._model is not None
         return self._model
 
     async def data(self) -> tuple[Samples, DataFeed | None]:
