@@ -298,7 +298,8 @@ def run_honest(seed: int, name: str, rounds: int, is_framed: bool) -> Row:
     honest_rate_of = findings.honest_rate_of
 
     def framed(member: findings.Findings, test: int, checked: list[findings.Findings]) -> float:
-        forged = findings.Findings(0, tallies=[findings.Tally(probes=1e4)] * 2, load=member.load)
+        forged = findings.Findings(0)
+        forged.note_counts([findings.Count(0, 10_000)] * 2, member.load)
         return honest_rate_of(member, test, [*checked, forged])
 
     framing = mock.patch.object(judge, "honest_rate_of", framed) if is_framed else nullcontext()

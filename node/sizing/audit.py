@@ -41,9 +41,14 @@ class CheckSize:
         return round(self.members * self.bytes_per_value * self.values)
 
     @property
+    def collected(self) -> int:
+        """The bytes of the evidence and of the copied weights."""
+        return 2 * self.shape.trained + self.evidence
+
+    @property
     def ram(self) -> int:
         """The bytes in RAM on any device, without the model and its pass."""
-        collected = 2 * (2 * self.shape.trained + self.evidence)  # For the present check, and for the next.
+        collected = 2 * self.collected  # For the present check, and for the next.
         whitened = 2 * min(self.members, MAX_MEMBERS)
         moments_and_gradient = 28
         return collected + (whitened + moments_and_gradient) * self.values

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
+import time
 from collections.abc import Iterator
 
 import torch
@@ -29,12 +30,32 @@ class HeldModel:
         self.network.eval()
         self._lock = threading.RLock()
         self._last_user: object = None
+        self._no_check = threading.Event()
+        self._no_check.set()
+        self._checks_turn_ends = 0.0
+
+    @contextlib.contextmanager
+    def checking(self) -> Iterator[None]:
+        """Wrap a spot check. It gets half of the model's time, even if one evaluation follows the other."""
+        self._no_check.clear()
+        try:
+            yield
+        finally:
+            self._no_check.set()
 
     @contextlib.contextmanager
     def using(self, user: object = None) -> Iterator[bool]:
-        """Keep other threads out for a block, and yield whether ``user`` was the last to load weights."""
+        """Keep other threads out for a block, and yield whether ``user`` was the last to load weights.
+
+        Only a spot check names itself as the user.
+        """
+        if user is None:
+            self._no_check.wait(max(self._checks_turn_ends - time.monotonic(), 0.0))
         with self._lock, within_memory(self.device):
+            began = time.monotonic()
             is_loaded = user is not None and user is self._last_user
             self._last_user = None
             yield is_loaded
             self._last_user = user
+            if user is None:
+                self._checks_turn_ends = 2 * time.monotonic() - began

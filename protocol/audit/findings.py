@@ -92,11 +92,16 @@ class Tally(msgspec.Struct, array_like=True):
     """The estimate of how many of those were trained."""
     variance: float = 0.0
     """That of the estimate."""
+    last: Count = Count(0, 0)
 
     @property
     def highest_rate(self) -> float:
-        """The member's recent miss rate, plus about one standard error."""
-        return (self.missed + math.sqrt(self.missed) + 1) / (self.probes + 2)
+        """The member's recent miss rate or that of its last check, whichever is higher, plus about one standard error.
+
+        The last check matters when all rows suddenly get harder to find, as they may after a change of the data.
+        """
+        counts = (self.missed, self.probes), self.last
+        return max((missed + math.sqrt(missed) + 1) / (probes + 2) for missed, probes in counts)
 
     def share(self, errors: float) -> float:
         """Return the share of its claimed work that the member has done, plus so many standard errors."""
@@ -147,15 +152,17 @@ class Findings(msgspec.Struct, array_like=True):
         for tally, count in zip(self.tallies, counts, strict=True):
             tally.missed = FADING * tally.missed + count.missed
             tally.probes = FADING * tally.probes + count.probes
+            tally.last = count
 
     def weigh(self, test: int, count: Count, honest_rate: float, tokens: int) -> float:
         """Add a check that stands for so many tokens to a test's suspicion and share, and return its evidence."""
-        if honest_rate > HIGHEST_RATE or not count.probes:
-            return 0.0
         tally = self.tallies[test]
+        tally.claimed += tokens
+        if honest_rate > HIGHEST_RATE or not count.probes:
+            tally.done += tokens  # Otherwise a few unlucky checks would stand for all its work.
+            return 0.0
         evidence = suspicion_of(count, honest_rate)
         tally.suspicion = max(tally.suspicion + evidence, 0.0)
-        tally.claimed += tokens
         tally.done += tokens * count.share(honest_rate)
         tally.variance += (tokens * CHANCE / (CHANCE - honest_rate)) ** 2 / count.probes
         return evidence

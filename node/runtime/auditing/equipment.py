@@ -51,14 +51,8 @@ class Equipment(ABC):
 
     async def model(self) -> HeldModel:
         if self._model is None:
-            shared = self._shared_model()
-            if self._device == "cpu" or (self._device == "auto" and not may_have_gpu()):
-                await aside(partial(require_room, self._session.manifest, has_model=shared is not None))
-            if shared is None:
-                self._model = await aside(partial(self._build, await self.spec()))
-            else:
-                self._model = shared
-        assert self._model is not None
+            opened: HeldModel = await aside(partial(self._open_model, await self.spec()))
+            self._model = opened
         return self._model
 
     async def data(self) -> tuple[Samples, DataFeed | None]:
@@ -73,14 +67,17 @@ class Equipment(ABC):
         self._model = None
         self._samples = None
 
-    def _build(self, spec: ModelSpec) -> HeldModel:
+    def _open_model(self, spec: ModelSpec) -> HeldModel:
+        shared = self._shared_model()
+        if self._device == "cpu" or (self._device == "auto" and not may_have_gpu()):
+            require_room(self._session.manifest, has_model=shared is not None)
         import torch
 
         from atoll.node.training.device import choose_device
         from atoll.node.training.held_model import HeldModel
 
         torch.set_num_threads(self._threads or default_threads(self._session))
-        return HeldModel(spec, choose_device(self._device))
+        return shared or HeldModel(spec, choose_device(self._device))
 
     def _shared_model(self) -> HeldModel | None:
         return None
@@ -136,9 +133,10 @@ def default_threads(session: Session) -> int:
 
 
 def require_room(manifest: Manifest, *, has_model: bool) -> None:
-    """Raise :class:`ResourceError` unless the free RAM holds a spot check on the CPU."""
-    needed = check_size(manifest).ram_on_cpu(has_model=has_model)
-    free = available_memory()
+    """Raise :class:`ResourceError` unless the free RAM holds a spot check on the CPU, whose evidence is there."""
+    size = check_size(manifest)
+    needed = size.ram_on_cpu(has_model=has_model)
+    free = available_memory() + size.collected
     if needed > free:
         raise ResourceError(
             f"audits need {human_bytes(needed)} of RAM, and {human_bytes(free)} are free; free some, or start "

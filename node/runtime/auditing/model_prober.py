@@ -86,13 +86,14 @@ class ModelProber:
         rows = await self._read(units)
         # Whitening damps the directions of its own rows, so those must not be scored.
         chosen = set(random.choice(len(units), min(WHITENING_ROWS, len(units) // 3), replace=False).tolist())
-        probes = await self._run(partial(Probes, model, weights, places, _child_of(random)))
-        for number in chosen:
-            await self._run(partial(probes.learn, rows[units[number]]))
-        await self._run(partial(probes.whiten, updates))
         scored = [number for number in range(len(units)) if number not in chosen]
-        for number in scored:
-            await self._run(partial(probes.probe, rows[units[number]]))
+        with model.checking():
+            probes = await self._run(partial(Probes, model, weights, places, _child_of(random)))
+            for number in chosen:
+                await self._run(partial(probes.learn, rows[units[number]]))
+            await self._run(partial(probes.whiten, updates))
+            for number in scored:
+                await self._run(partial(probes.probe, rows[units[number]]))
         scores = np.full((len(updates), len(units), 2), np.nan, np.float32)
         scores[:, scored] = await self._run(probes.scores)
         return scores

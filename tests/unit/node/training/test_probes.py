@@ -1,11 +1,14 @@
 """Probes find the rows of a round in its update, whatever the other updates hold."""
 
 import asyncio
+import threading
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from atoll.node.runtime.auditing.model_prober import ModelProber
+from atoll.node.training import held_model
 from atoll.protocol.audit.collection import halved
 from atoll.protocol.audit.spot_check import counts_of
 from tests.simulated.learning import Toy, ToyMeans, at_once
@@ -73,6 +76,25 @@ def test_an_update_is_judged_by_its_known_values(trained):
     known[: asyncio.run(toy.prober().matrices())[-2].start] = np.nan
     (scores,) = scores_of(toy.prober(), start, [known])
     assert max(miss_rates(scores)) < 0.3
+
+
+def test_after_an_evaluation_a_running_check_gets_the_model_for_as_long(trained, monkeypatch):
+    model = ToyMeans(trained[0]).held
+    clock = SimpleNamespace(now=0.0)
+    monkeypatch.setattr(held_model, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    has_evaluated = threading.Event()
+
+    def evaluate():
+        with model.using():
+            clock.now += 60
+        has_evaluated.set()
+
+    with model.checking():
+        evaluate()
+        has_evaluated.clear()
+        threading.Thread(target=evaluate).start()
+        assert not has_evaluated.wait(0.2)
+    assert has_evaluated.wait(30)
 
 
 def test_evaluations_and_probes_take_turns_on_one_model(trained):

@@ -113,6 +113,22 @@ def test_others_can_make_the_test_more_lenient_but_not_stricter_than_its_floor()
     assert member.weigh(SPECIFIC, Count(80, 80), rate, 100) == member.suspicion == 0
 
 
+def test_a_good_history_accuses_nobody_once_all_rows_are_hard_to_find():
+    best, member = seen(50, load=1e-4), seen(50, load=1e-4)
+    best.note_counts([Count(5, 12)] * 2, 1e-4)
+    member.note_counts([Count(50, 100)] * 2, 1e-4)
+    assert honest_rate_of(member, SPECIFIC, [best, member]) > HIGHEST_RATE
+
+
+def test_work_that_no_check_could_judge_counts_as_done():
+    findings = Findings(0)
+    for _ in range(20):
+        findings.weigh(SPECIFIC, Count(45, 100), 0.45, 100)
+    findings.weigh(SPECIFIC, Count(50, 100), RATE, 100)
+    assert not findings.is_doubted
+    assert findings.share > 0.9
+
+
 def test_others_cannot_make_the_test_expect_more_than_a_members_load_allows():
     member = seen(300, load=0.01)
     assert honest_rate_of(member, SPECIFIC, [member, seen(0, load=0.01)]) == pytest.approx(0.29, abs=0.01)
