@@ -1,9 +1,9 @@
 """Calculates how many rounds a verdict takes in a planned run, from the measured time of a probe.
 
 The auditor's own rules choose the commits and the rows, and weigh the counts. Only the counts are drawn by chance. Take
-the seconds from ``python -m bench.probes time``, and the miss rate from ``python -m bench.probes strength``::
+the seconds from ``python -m bench.probes time``, and the miss rates from ``python -m bench.probes strength``::
 
-    python -m bench.verdicts --row 12.8 --check 39 --missed 0.15 -- --preset 150m --nodes 12 --days 14
+    python -m bench.verdicts --row 12.8 --check 39 --missed 0.11 0.03 -- --preset 150m --nodes 12 --days 14
 
 All members have passed long ago. Then one joins, or one begins to send noise, at a random moment between two commits.
 """
@@ -113,7 +113,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--row", type=float, required=True, help="the CPU seconds of a row")
     parser.add_argument("--check", type=float, required=True, help="the further CPU seconds of a check")
-    parser.add_argument("--missed", type=float, default=0.15, help="the share of honest rows that either test misses")
+    parser.add_argument("--missed", type=float, nargs=2, default=[0.15, 0.05], help="honest rows that each test misses")
     parser.add_argument("--trials", type=int, default=200)
     parser.add_argument("plan", nargs="+", help="the options of `atoll plan`")
     args = parser.parse_args()
@@ -122,7 +122,7 @@ def main() -> None:
     seconds = plan["seconds_to_finish"] / plan["rounds"]
     rows = settings["batch"] * settings["inner_steps"]
     times = args.row / CORES / seconds, args.check / CORES / seconds
-    run = Run(settings["nodes"], settings["fragments"], rows, *times, (args.missed, args.missed))
+    run = Run(settings["nodes"], settings["fragments"], rows, *times, tuple(args.missed))
     print(f"{run.members} members with {rows:,} rows in a round of {seconds / 60:.0f} minutes")
     random = np.random.default_rng(0)
     for name, is_newcomer in ("a newcomer passes", True), ("a member that stops training is named", False):

@@ -203,8 +203,8 @@ def describe_audits(fields: dict[str, Any]) -> list[str]:
     if fields["reported_ago"] is not None:
         last = f", the last in {format_duration(fields['seconds'])}" if fields["seconds"] else ""
         lines.append(
-            f"{several(fields['audits'], 'audit')} with a verdict and {fields['skipped']} that only added evidence{last}; "
-            f"reported {format_duration(fields['reported_ago'])} ago"
+            f"{several(fields['audits'], 'audit')} with a verdict and {fields['skipped']} that only added evidence"
+            f"{last}; reported {format_duration(fields['reported_ago'])} ago"
         )
     elif fields["auditor"]:
         lines.append(

@@ -125,7 +125,7 @@ def test_work_that_no_check_could_judge_counts_as_done():
     for _ in range(20):
         findings.weigh(SPECIFIC, Count(45, 100), 0.45, 100)
     findings.weigh(SPECIFIC, Count(50, 100), RATE, 100)
-    assert not findings.is_doubted
+    assert not findings.is_short
     assert findings.share > 0.9
 
 
