@@ -27,6 +27,11 @@ _SHARD_NAME = re.compile(rf"({_WHOLE_NAME})(?:\.part)?|\.({_WHOLE_NAME})\.\d+\.t
 into ``N.jsonl``."""
 
 
+def is_shard_name(name: str) -> bool:
+    """Return whether a file in ``data/shards`` is the cache's own, and not one of the user."""
+    return _SHARD_NAME.fullmatch(name) is not None
+
+
 class ShardCache:
     """Names the files in the cache and keeps its size bounded.
 

@@ -91,9 +91,9 @@ class Position:
         self._finish_move(address)
 
     def _finish_move(self, address: RunAddress) -> None:
-        old = self._state or default_state(self.lineage.runs[-2])
+        left = self.lineage.runs[-2]
         self.address = address
-        hand_over(old, self.folder)
+        hand_over(self._state or default_state(left), self.folder, left)
         directions.remember(address, self._state, self.page)
         self._memory.write(address)
         self._keep(replace(self.lineage, moving_to=None))

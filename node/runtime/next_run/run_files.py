@@ -3,32 +3,47 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 import shutil
 from pathlib import Path
 
+import msgspec
+
+from atoll.node.data.cache import is_shard_name
 from atoll.protocol.base.disk import replace_file
+from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.base.event_log import EVENT_FILE
-from atoll.protocol.base.state_folder import StateFolder, folder_error
+from atoll.protocol.base.file_lock import is_locked
+from atoll.protocol.base.state_folder import LOCK_FILE, StateFolder, folder_error
+from atoll.protocol.rules.manifest import Manifest
 
 from ..owner_limits import PAUSE_FILE, TRAFFIC_FILE, stored_traffic
+from ..session import MANIFEST_FILE
 
 PREVIOUS_EVENTS = "events.previous.jsonl"
-_OF_THE_RUN = re.compile(
-    r"""store | stage | stage-\d+ | phase-\d+-[0-9a-f]+ | phases/records | phases/bases-\d+ | optimizer\.state
-    | checkpoints/step-\d+\.(safetensors|json) | contributions/\d[^/]* | downloads/[0-9a-f]{16}[^/]*
-    | data/(shards|index|cursor|recipe|paths|shared|worker\.log|fetcher\.log)
-    | manifest\.toml | peers | tickets-[0-9a-f]{12} | audits/records | proofs/[^/]+\.proof
+_RUN_FILES = re.compile(
+    r"""stage | phases/records | optimizer\.state | contributions/\d{12}-[0-9a-f]{16}-\w+\.kept
+    | downloads/([0-9a-f]{40}|[0-9a-f]{64})(\.part)? | data/(index|cursor|recipe|paths|shared|worker\.log|fetcher\.log)
+    | peers | tickets-[0-9a-f]{12} | audits/(records|findings) | proofs/[^/]+\.proof
     | (about|alerts|attendance|credits|names)\.json | planned-traffic | history\.sqlite(-wal|-shm|-journal)?
     | monitor\.log | events\.jsonl\.1""",
     re.VERBOSE,
 )
-"""The paths that a node writes for one run. The folder may also hold files of the user, which must stay."""
-_SUBFOLDERS = ("phases", "checkpoints", "contributions", "downloads", "data", "audits", "proofs")
+"""The files that a node writes for one run. With ``--state .``, the user's files lie among them, and must stay."""
+_RUN_FOLDERS = re.compile(r"store|phase-\d+-[0-9a-f]{8,}|phases/bases-\d+")
+_STAGE_FOLDER = re.compile(r"stage-\d+")
+_EXPORT = re.compile(r"step-\d{8,}\.json")
+_SUBFOLDERS = ("phases", "checkpoints", "contributions", "downloads", "data/shards", "data", "audits", "proofs")
+"""An inner one comes first, so that both go if they are empty."""
 
 
-def hand_over(old: Path, new: Path) -> None:
-    """Remove the files of the run in ``old``, and move the rest to ``new``, which may be the same folder.
+class _Export(msgspec.Struct):
+    run: str
+
+
+def hand_over(old: Path, new: Path, run: str) -> None:
+    """Remove the files of ``run``, a hex id, from ``old``, and move the rest to ``new``, which may be the same folder.
 
     After an interruption, it can be called again.
 
@@ -39,8 +54,8 @@ def hand_over(old: Path, new: Path) -> None:
         return
     try:
         with StateFolder(old):
-            for folder in (old, *old.glob("node-[0-9]*/")):
-                _clear(folder)
+            for folder in (old, *_further_nodes(old, run)):
+                _clear(folder, run)
             if not new.exists():
                 old.rename(new)
             elif new != old:
@@ -49,11 +64,22 @@ def hand_over(old: Path, new: Path) -> None:
         raise folder_error(old, error) from None
 
 
-def _clear(folder: Path) -> None:
+def _further_nodes(box: Path, run: str) -> list[Path]:
+    """Return the folders of a box's other nodes. The user may have given such a name to a node of its own."""
+    folders = []
+    for folder in box.glob("node-[0-9]*"):
+        with contextlib.suppress(ManifestError):
+            if Manifest.load(folder / MANIFEST_FILE).run_id.hex() == run and not is_locked(folder / LOCK_FILE):
+                folders.append(folder)
+    return folders
+
+
+def _clear(folder: Path, run: str) -> None:
     paths = [*folder.iterdir(), *(path for name in _SUBFOLDERS for path in folder.glob(f"{name}/*"))]
     for path in paths:
-        if _OF_THE_RUN.fullmatch(path.relative_to(folder).as_posix()):
+        if _is_of_a_run(path, path.relative_to(folder).as_posix()):
             _remove(path)
+    _remove_exports(folder / "checkpoints", run)
     for name in _SUBFOLDERS:
         with contextlib.suppress(OSError):  # It is missing, or holds something else.
             (folder / name).rmdir()
@@ -62,6 +88,30 @@ def _clear(folder: Path) -> None:
     if events.exists() and events.stat().st_size:
         events.replace(folder / PREVIOUS_EVENTS)
     events.touch()
+    (folder / MANIFEST_FILE).unlink(missing_ok=True)  # It goes last, because it identifies the folder of a box's node.
+
+
+def _is_of_a_run(path: Path, name: str) -> bool:
+    """Return whether a node has written ``path``, which has this ``name`` within its state folder."""
+    if os.path.isdir(path):
+        if _STAGE_FOLDER.fullmatch(name):
+            return os.path.isdir(path / "store")
+        return _RUN_FOLDERS.fullmatch(name) is not None
+    if name.startswith("data/shards/"):
+        return is_shard_name(path.name)
+    return _RUN_FILES.fullmatch(name) is not None
+
+
+def _remove_exports(folder: Path, run: str) -> None:
+    """Remove the checkpoints of ``run``. Those of another run or another trainer can have the same names."""
+    for file in folder.glob("step-*.json"):
+        try:
+            is_ours = _EXPORT.fullmatch(file.name) and msgspec.json.decode(file.read_bytes(), type=_Export).run == run
+        except (OSError, ValueError, RecursionError, msgspec.DecodeError):
+            continue
+        if is_ours:
+            file.with_suffix(".safetensors").unlink(missing_ok=True)
+            file.unlink()
 
 
 def _remove(path: Path) -> None:

@@ -176,7 +176,7 @@ def test_an_invitation_serves_its_own_run_and_the_node_follows_on(follow):
 
 
 def test_an_interrupted_move_is_finished_at_the_next_start(follow, monkeypatch):
-    def fail(old, new):
+    def fail(old, new, run):
         raise StateLocked("in use")
 
     with monkeypatch.context() as patch:
@@ -215,15 +215,44 @@ def test_the_files_of_the_run_go_and_those_of_the_machine_and_the_user_stay(tmp_
     kept = {"lock", "identity.key", "paused", "traffic", "events.jsonl", "node-1/traffic", "node-1/events.jsonl"}
     kept |= {"data/mine.txt", "checkpoints/mine.safetensors", "stage-1-notes.txt", "downloads/film.mp4"}
     make(tmp_path, *kept, "store/log/a", "phase-2-0a0a0a0a/store/b", "stage-1/store/c", "node-1/stage-2/store/d")
-    make(tmp_path, "checkpoints/step-000004.safetensors", "data/shards/e", "phases/bases-0/f", "optimizer.state")
-    hand_over(tmp_path, tmp_path)
+    make(tmp_path, "data/shards/0-1.tokens", "data/shards/2.chunks", "phases/bases-0/f", "optimizer.state")
+    make(tmp_path, f"downloads/{'a' * 64}.part", "contributions/000000000007-0123456789abcdef-btzRdgYy2iG1.kept")
+    make_export(tmp_path, 4, A)
+    for folder in (tmp_path, tmp_path / "node-1"):
+        (folder / "manifest.toml").write_text(A.to_toml())
+    hand_over(tmp_path, tmp_path, A.run_id.hex())
     assert files_in(tmp_path) == kept
+
+
+def make_export(folder, step, manifest):
+    make(folder, f"checkpoints/step-{step:08d}.safetensors")
+    (folder / f"checkpoints/step-{step:08d}.json").write_text(json.dumps({"run": manifest.run_id.hex()}))
+
+
+def test_files_of_the_user_stay_even_if_their_names_resemble_those_of_a_run(tmp_path):
+    make(tmp_path, "lock", "events.jsonl", "data/shards/diary.txt", "contributions/2024-taxes.pdf", "stage-1/notes.txt")
+    make(tmp_path, "stage/plan.txt", "peers/alice.txt", "phase-2-face/photo.jpg", "node-20.1.0/store/index.js")
+    make(tmp_path, "checkpoints/step-1000.safetensors", "checkpoints/step-00000009.json", f"downloads/{'0' * 16}.mp4")
+    make_export(tmp_path, 4, OLD)
+    before = files_in(tmp_path)
+    hand_over(tmp_path, tmp_path, A.run_id.hex())
+    assert files_in(tmp_path) == before
+
+
+def test_a_node_in_a_subfolder_keeps_its_files_if_it_is_running_or_in_another_run(tmp_path):
+    make(tmp_path, "lock", "events.jsonl", "node-2/lock", "node-2/store/a", "node-3/lock", "node-3/store/b")
+    (tmp_path / "node-2/manifest.toml").write_text(OLD.to_toml())
+    (tmp_path / "node-3/manifest.toml").write_text(A.to_toml())
+    before = files_in(tmp_path)
+    with StateFolder(tmp_path / "node-3"):
+        hand_over(tmp_path, tmp_path, A.run_id.hex())
+    assert files_in(tmp_path) == before
 
 
 def test_a_folder_in_use_is_not_cleared(tmp_path):
     make(tmp_path, "lock", "store/a")
     with StateFolder(tmp_path), pytest.raises(StateLocked):
-        hand_over(tmp_path, tmp_path)
+        hand_over(tmp_path, tmp_path, A.run_id.hex())
     assert "store/a" in files_in(tmp_path)
 
 
@@ -233,7 +262,7 @@ def test_the_pause_and_the_traffic_reach_a_folder_that_has_joined_by_hand(tmp_pa
     (old / "traffic").write_text("2030-01 5\n2030-02 7\n")
     (new / "traffic").write_text("2030-02 1\n")
     for _ in range(2):
-        hand_over(old, new)
+        hand_over(old, new, A.run_id.hex())
     assert files_in(new) == {"paused", "traffic", "store/a"}
     assert (new / "traffic").read_text() == "2030-01 5\n2030-02 8\n"
 
