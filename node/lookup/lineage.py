@@ -20,15 +20,23 @@ _RunId = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 
 class Lineage(msgspec.Struct, frozen=True):
     runs: Annotated[tuple[_RunId, ...], msgspec.Meta(min_length=1)]
-    """The run that the volunteer has chosen, and then those to which the node has followed."""
+    """The run that the volunteer has chosen, and then those to which the node has followed or was switched."""
     owner: str = ""
-    """The owner of the first run. It is empty until the node has that run's manifest."""
+    """The owner of the run that the volunteer has chosen last. It is empty until the node has that run's manifest."""
     moving_to: str | None = None
     """The address of the last run, until the state folder has been cleared for it."""
 
     @property
     def has_moved(self) -> bool:
         return len(self.runs) > 1
+
+    def switched_to(self, run: str) -> Lineage:
+        """Return the lineage after the volunteer has chosen ``run`` by hand, which may have another owner.
+
+        The first run stays first, because a service goes on naming the ``--data`` that was meant for it.
+        """
+        before = self.runs[: self.runs.index(run)] if run in self.runs else self.runs
+        return Lineage((*before, run))
 
     def why_not_next(self, shown: ShownRun) -> str:
         """Return why the node must not go on to another run that its page shows, or an empty string."""

@@ -40,14 +40,13 @@ class Position:
         self._memory = PageMemory(self.page, state)
         self.lineage_file = self._memory.file.with_suffix(".follow")
 
-        known = self._memory.read()
-        stored = None if known is None else read_lineage(self.lineage_file)
-        self.address = known or named or resolver.join(self.page, state, timeout)
+        stored = read_lineage(self.lineage_file)
+        self.address = self._memory.read() or named or resolver.join(self.page, state, timeout)
         self.lineage = stored or Lineage((self.run,))
         if self.lineage.moving_to is not None:
             self._finish_move(RunAddress.parse(self.lineage.moving_to))
         elif self.lineage.runs[-1] != self.run:  # The volunteer has chosen another run, without --follow.
-            self.lineage = Lineage((self.run,))
+            self.lineage = self.lineage.switched_to(self.run)
         if named is not None:
             self._take_invitation(named)
         self._memory.write(self.address)

@@ -9,6 +9,7 @@ import pytest
 
 from atoll.__main__ import run
 from atoll.node.lookup import resolver
+from atoll.node.lookup.memory import PageMemory
 from atoll.node.lookup.page import ShownRun
 from atoll.node.monitor.console import LogStyle
 from atoll.node.runtime.next_run import attempt, follower, position
@@ -135,6 +136,25 @@ def test_no_later_run_gets_the_data_even_after_a_restart(follow, tmp_path, monke
     for later in (second, third):
         assert "diary" not in f"{later.words}{later.environment}"
         assert {"--hours=22:00-07:00", "--name=reef", "--max-traffic=5.0"} <= set(later.words)
+
+
+@pytest.mark.parametrize("is_joined_by_hand", [False, True])
+def test_a_run_that_the_volunteer_has_switched_to_does_not_get_the_data_of_a_service(follow, is_joined_by_hand):
+    words = ["--data", "diary"]
+    follow(shown(A), (STOPPED,), words=words)
+    memory = PageMemory(URL, None)
+    memory.file.unlink()  # `atoll node` advises this when the page shows another run.
+    if is_joined_by_hand:
+        memory.write(shown(B).address)
+    done = follow(shown(B), (OVER, shown(C, B)), (STOPPED,), words=words)
+    assert done.runs == ["b", "c"]
+    assert not any("diary" in str(start.words) for start in done.starts)
+
+
+def test_a_node_that_was_taken_back_to_an_earlier_run_follows_on_from_there(follow):
+    follow(shown(A), (OVER, shown(B, A)), (STOPPED,))
+    PageMemory(URL, None).write(shown(A).address)
+    assert follow(shown(A), (OVER, shown(B, A)), (STOPPED,)).runs == ["a", "b"]
 
 
 @pytest.mark.parametrize(("code", "reason"), [(7, "too large"), (4, "needs a ticket"), (8, "update atoll")])
