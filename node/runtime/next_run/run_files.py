@@ -12,7 +12,7 @@ import msgspec
 
 from atoll.node.data.cache import is_shard_name
 from atoll.protocol.base.disk import replace_file
-from atoll.protocol.base.errors import ManifestError
+from atoll.protocol.base.errors import AtollError
 from atoll.protocol.base.event_log import EVENT_FILE
 from atoll.protocol.base.file_lock import is_locked
 from atoll.protocol.base.state_folder import LOCK_FILE, StateFolder, folder_error
@@ -68,7 +68,7 @@ def _further_nodes(box: Path, run: str) -> list[Path]:
     """Return the folders of a box's other nodes. The user may have given such a name to a node of its own."""
     folders = []
     for folder in box.glob("node-[0-9]*"):
-        with contextlib.suppress(ManifestError):
+        with contextlib.suppress(AtollError):  # It has no manifest that this version can read.
             if Manifest.load(folder / MANIFEST_FILE).run_id.hex() == run and not is_locked(folder / LOCK_FILE):
                 folders.append(folder)
     return folders

@@ -263,6 +263,8 @@ def test_a_node_in_a_subfolder_keeps_its_files_if_it_is_running_or_in_another_ru
     make(tmp_path, "lock", "events.jsonl", "node-2/lock", "node-2/store/a", "node-3/lock", "node-3/store/b")
     (tmp_path / "node-2/manifest.toml").write_text(OLD.to_toml())
     (tmp_path / "node-3/manifest.toml").write_text(A.to_toml())
+    make(tmp_path, "node-4/store/c")
+    (tmp_path / "node-4/manifest.toml").write_text(A.to_toml().replace("protocol = ", "protocol = 99"))
     before = files_in(tmp_path)
     with StateFolder(tmp_path / "node-3"):
         hand_over(tmp_path, tmp_path, A.run_id.hex())
