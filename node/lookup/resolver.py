@@ -32,7 +32,7 @@ def join(url: str, state: Path | None, timeout: float) -> RunAddress:
     shown = _wait_for(page, timeout) if known is None else _refreshed(page, known)
     if known is not None and shown.address.run_id != known.run_id:
         file = shlex.quote(str(memory.file))
-        to_switch = f"run `rm {file}` and start again" if state is None else "choose another folder with --state"
+        to_switch = how_to_switch(memory, state)
         if shown.succession is not None:
             to_switch = f"add --follow to `atoll node`, or {to_switch}"
         raise UsageError(
@@ -106,6 +106,13 @@ def _wait_for(page: str, timeout: float) -> ShownRun:
                 print_warning(f"{error}. Trying again for up to {timeout:.0f} s")
         is_first_try = False
         time.sleep(RETRY_EVERY)
+
+
+def how_to_switch(memory: PageMemory, state: Path | None) -> str:
+    """Return what a user must do so that a peer accepts another run at a page."""
+    if state is not None:
+        return "choose another folder with --state"
+    return f"run `rm {shlex.quote(str(memory.file))}` and start again"
 
 
 def _refreshed(page: str, known: RunAddress) -> ShownRun:

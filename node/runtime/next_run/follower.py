@@ -208,6 +208,7 @@ class Follower:
         refusal = position.lineage.why_not_next(shown)
         if refusal:
             message = f"--follow does not join run {shown.address.run_id.hex()[:12]} at {position.page}, {refusal}"
+            message += f". If you trust that run and want to join it, stop this node and then {position.how_to_switch}"
             self._say_once(refusal, "warning", message=message)
         else:
             self._next = shown

@@ -66,6 +66,11 @@ class Position:
         """Holds :attr:`address`, whose invitation must stay out of the list of processes."""
         return self._memory.file
 
+    @property
+    def how_to_switch(self) -> str:
+        """What the volunteer must do to join a run to which the node does not follow."""
+        return resolver.how_to_switch(self._memory, self._state)
+
     def learn_owner(self) -> None:
         """Remember the owner, once the folder has the run's manifest."""
         if self.lineage.owner:

@@ -113,6 +113,7 @@ def test_it_refuses_any_other_run_once_and_keeps_waiting(follow, answer, refusal
     done = follow(shown(A), (OVER, shown(B, A)), (OVER, answer, answer, answer, shown(C, A, B)), (STOPPED,))
     assert done.runs == ["a", "b", "c"]
     assert done.text.count(refusal) == 1
+    assert f"stop this node and then run `rm {PageMemory(URL, None).file}` and start again" in done.text
 
 
 def test_it_returns_to_a_run_that_is_extended(follow):
