@@ -22,6 +22,9 @@ from atoll.protocol.base import units
 from .declarations import QUANTITIES, declaration
 from .help import render
 
+NAMES_WITH_SPACES = ("pause_for",)
+"""The repeatable options whose variable must not be split at spaces, as in ``League of Legends.exe``."""
+
 
 class LenientGroup(TyperGroup):
     """The root command, which makes the options of all commands below it lenient."""
@@ -45,8 +48,15 @@ def _make_lenient(command: Any) -> None:
     command.get_help = lambda ctx: render(ctx, is_short=ctx.meta.get("is_short_help", False))
     for parameter in command.params:
         parameter.process_value = partial(_process, parameter.process_value, partial(_respelled, command, parameter))
+        if parameter.name in NAMES_WITH_SPACES:
+            parameter.value_from_envvar = partial(_unsplit_variable, parameter)
     for child in getattr(command, "commands", {}).values():
         _make_lenient(child)
+
+
+def _unsplit_variable(parameter: Any, ctx: Any) -> list[str] | None:
+    value = parameter.resolve_envvar_value(ctx)
+    return None if value is None else [value]
 
 
 def _process(process_value: Callable[[Any, Any], Any], respell: Callable[[Any], Any], ctx: Any, value: Any) -> Any:

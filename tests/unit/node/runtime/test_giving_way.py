@@ -19,6 +19,7 @@ from atoll.node.runtime.own_pc.giving_way import GivingWay, Hold
 from atoll.node.runtime.own_pc.gpu_load import GpuLoad
 from atoll.node.runtime.own_pc.signals import Blind, Probe, Signal
 from atoll.node.runtime.stages.box_channel import dump_options, load_options
+from atoll.protocol.wire.identity import Ed25519Signer
 from tests.support.fake_nvml import FakeNvml
 from tests.support.programs import foreign, named, script
 
@@ -253,6 +254,15 @@ def test_a_node_watches_the_device_that_it_trains_on():
 def test_a_name_that_cannot_match_is_refused(capsys, name):
     assert run(["doctor", "--pause-for", name]) == 2
     assert "--pause-for needs a program's whole name" in capsys.readouterr().err
+
+
+def test_a_name_in_the_variable_may_have_spaces(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.setenv("ATOLL_PAUSE_FOR", "League of Legends.exe, blender")
+    address = f"atoll:{'0' * 64}@/ip4/127.0.0.1/tcp/9/p2p/{Ed25519Signer.from_seed(bytes(32)).peer_id}"
+    assert run(["node", address, "--service", "systemd"]) == 0
+    (unit,) = tmp_path.glob("systemd/user/*.service")
+    assert '"--pause-for=League of Legends.exe, blender"' in unit.read_text()
 
 
 def test_the_nodes_of_a_box_give_way_too(tmp_path):
