@@ -76,6 +76,6 @@ def test_a_node_gives_way_to_a_busy_program_and_a_named_one_but_not_to_another_n
             node.wait("its work", lambda: has_contributed(ended + 3))  # noqa: B023
         assert len(node.all("rest", step="over")) == 2
         assert disagreements([node, other]) == []
-        assert node.all("warning") == []
+        assert [event for event in node.all("warning") if "its own container" not in event["message"]] == []
         node.signal(signal.SIGTERM)
         assert node.ended(LEAVE) == 0

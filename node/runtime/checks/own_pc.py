@@ -46,6 +46,8 @@ def _check_signals(watch: GivingWay) -> list[Finding]:
         else:
             now = f", and would pause now, because {probe.latest}" if probe.latest else ""
             findings.append(Finding("giving way", "ok", f"the node watches {probe.signal.subject}{now}"))
+    if watch.blind_spot:
+        findings.append(_warning("giving way", watch.blind_spot))
     return findings
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from functools import cache, partial
 
 from . import programs, windows
-from .gpu_load import GpuLoad
+from .gpu_load import GpuLoad, is_in_container
 from .power import is_on_battery
 from .signals import Probe, Signal
 
@@ -20,6 +20,7 @@ TOO_SOON = 300.0
 BATTERY = "the battery"
 CPU_LOAD = "other programs' load on the CPU"
 GPU_LOAD = "other programs' load on the GPU"
+NAMED_PROGRAMS = "the programs of --pause-for"
 
 
 class Hold:
@@ -64,15 +65,17 @@ class GivingWay:
         """Whether the node trains on a GPU. Set it once that is certain."""
         self._hold = Hold()
         self._told: set[str] = set()
-        """The subjects of the signals whose failure the user has heard of."""
+        """The subjects of the signals whose failure the user has heard of, and any blind spot."""
+        self._is_wsl = windows.is_wsl()
+        self._is_in_container = not self._is_wsl and is_in_container()  # WSL2 also has a PID namespace of its own.
         signals = []
         if gives_way:
             signals.append(Signal(BATTERY, _read_battery))
             signals.append(Signal(GPU_LOAD, GpuLoad().read, readings=3))
             signals.append(Signal(CPU_LOAD, programs.CpuLoad().read, readings=3))
         if names:
-            signals.append(Signal("the programs of --pause-for", partial(programs.running, names)))
-        if names and windows.is_wsl():
+            signals.append(Signal(NAMED_PROGRAMS, partial(programs.running, names)))
+        if names and self._is_wsl:
             signals.append(Signal("the Windows programs of --pause-for", partial(windows.running, names)))
         self._probes = [Probe(signal) for signal in signals]
 
@@ -81,6 +84,16 @@ class GivingWay:
         """The probes that apply to the node's device."""
         other_load = CPU_LOAD if self.has_gpu else GPU_LOAD
         return [probe for probe in self._probes if probe.signal.subject != other_load]
+
+    @property
+    def blind_spot(self) -> str:
+        """What the working probes miss here without noticing it, as "cause; fix", or an empty string."""
+        subjects = {probe.signal.subject for probe in self.probes}
+        if self._is_wsl and CPU_LOAD in subjects:
+            return "this node cannot see the load of Windows programs on the CPU; name them with --pause-for"
+        if self._is_in_container and subjects & {CPU_LOAD, NAMED_PROGRAMS}:
+            return "this node gives way only to programs in its own container; start that with --pid=host"
+        return ""
 
     def look(self, now: float | None = None) -> str:
         """Return why the owner needs the machine, or an empty string. Call it every second; it never blocks."""
@@ -100,6 +113,10 @@ class GivingWay:
             if probe.problem and probe.signal.subject not in self._told:
                 self._told.add(probe.signal.subject)
                 on_warning(self.describe_problem(probe))
+        blind_spot = self.blind_spot
+        if blind_spot and blind_spot not in self._told:
+            self._told.add(blind_spot)
+            on_warning(blind_spot)
 
     def describe_problem(self, probe: Probe) -> str:
         """Return why a probe has failed, in the form "cause; fix"."""

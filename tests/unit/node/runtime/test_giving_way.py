@@ -160,6 +160,23 @@ def test_the_doctor_says_what_a_node_cannot_see(tmp_path, monkeypatch, start, fi
     assert "would pause now, because game is running" in name.message
 
 
+@pytest.mark.parametrize(
+    ("file", "gives_way", "names", "words"),
+    [("wsl", True, (), "Windows programs"), ("no namespace", True, (), "own container"),
+     ("no namespace", False, ("game",), "own container")],
+)  # fmt: skip
+def test_the_node_and_the_doctor_name_programs_that_are_hidden(tmp_path, monkeypatch, file, gives_way, names, words):
+    monkeypatch.setattr("atoll.node.runtime.checks.own_pc.READ_EVERY", 0.0)
+    assert GivingWay(gives_way, names, has_gpu=False).blind_spot == ""
+    (tmp_path / file).mkdir()
+    watch, warnings = GivingWay(gives_way, names, has_gpu=False), []
+    for _ in range(2):
+        watch.tell_problems(warnings.append)
+    assert [words in warning for warning in warnings] == [True]
+    findings = check_own_pc(NodeOptions("", give_way=gives_way, pause_for=names), has_gpu=False)
+    assert [finding.status for finding in findings if words in finding.message] == ["warning"]
+
+
 def test_a_probe_that_hangs_loses_its_reason_and_starts_no_further_thread():
     answer, calls = threading.Semaphore(1), []
 
