@@ -40,14 +40,13 @@ class Position:
         self._memory = PageMemory(self.page, state)
         self.lineage_file = self._memory.file.with_suffix(".follow")
 
-        known = self._memory.read()
-        stored = None if known is None else read_lineage(self.lineage_file)
-        self.address = known or named or resolver.join(self.page, state, timeout)
+        stored = read_lineage(self.lineage_file)
+        self.address = self._memory.read() or named or resolver.join(self.page, state, timeout)
         self.lineage = stored or Lineage((self.run,))
         if self.lineage.moving_to is not None:
             self._finish_move(RunAddress.parse(self.lineage.moving_to))
         elif self.lineage.runs[-1] != self.run:  # The volunteer has chosen another run, without --follow.
-            self.lineage = Lineage((self.run,))
+            self.lineage = self.lineage.switched_to(self.run)
         if named is not None:
             self._take_invitation(named)
         self._memory.write(self.address)
@@ -66,6 +65,11 @@ class Position:
     def address_file(self) -> Path:
         """Holds :attr:`address`, whose invitation must stay out of the list of processes."""
         return self._memory.file
+
+    @property
+    def how_to_switch(self) -> str:
+        """What the volunteer must do to join a run to which the node does not follow."""
+        return resolver.how_to_switch(self._memory, self._state)
 
     def learn_owner(self) -> None:
         """Remember the owner, once the folder has the run's manifest."""
@@ -91,9 +95,9 @@ class Position:
         self._finish_move(address)
 
     def _finish_move(self, address: RunAddress) -> None:
-        old = self._state or default_state(self.lineage.runs[-2])
+        left = self.lineage.runs[-2]
         self.address = address
-        hand_over(old, self.folder)
+        hand_over(self._state or default_state(left), self.folder, left)
         directions.remember(address, self._state, self.page)
         self._memory.write(address)
         self._keep(replace(self.lineage, moving_to=None))
