@@ -162,6 +162,13 @@ def plan_audits(found: Prediction, given: RunSettings, observer: Observer, is_wa
     )
 
 
+def usual_audits(found: Prediction, given: RunSettings) -> AuditPlan | None:
+    """Return the audits by a usual server, for which a traffic budget must leave room, unless they are impossible."""
+    if not found.fits or _obstacle(found, given):
+        return None
+    return AuditPlan("observer", _cost(found, Observer(), is_on_server=True))
+
+
 def _obstacle(found: Prediction, given: RunSettings) -> str:
     """Return the ``audit_obstacle`` that the plan's manifest will have, or else a protocol limit that is too low."""
     if found.settings.stages > 1:

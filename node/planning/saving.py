@@ -16,6 +16,7 @@ from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.protocol.codecs import DENSITIES, get_codec
 from atoll.protocol.codecs.sparse import KEPT
 
+from .audits import usual_audits
 from .flaws import needed_rounds
 from .formats import Format, dense_codecs, is_sparse_useful, thriftier_than_sparse
 from .learning import loss_cost, loss_exponent
@@ -60,7 +61,7 @@ class Saver:
     may_spare_helper: bool = True
 
     def traffic(self, prediction: Prediction) -> TrafficPlan:
-        return TrafficPlan(prediction, self.given, self.hours, self.budget)
+        return TrafficPlan(prediction, self.given, self.hours, self.budget, usual_audits(prediction, self.given))
 
     def is_over_budget(self, prediction: Prediction) -> bool:
         return _finishes(prediction) and self.traffic(prediction).overshoot() > 1

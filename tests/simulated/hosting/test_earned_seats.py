@@ -18,6 +18,7 @@ from atoll.bootstrap.sharing import FirstData
 from atoll.monitoring.service import Watch
 from atoll.protocol.audit import auditor
 from atoll.protocol.audit.gate import Attendance, Gate
+from atoll.protocol.audit.judge import Judge
 from atoll.protocol.audit.records import Activity, FailedAudit, TrackRecord
 from atoll.protocol.base.disk import MemoryDisk
 from atoll.protocol.base.errors import ManifestError, Removed, RunOver, TicketRefused, UsageError
@@ -212,7 +213,7 @@ async def test_strangers_enter_one_by_one_and_a_removed_members_network_waits(ru
     assert not run.is_served("b", by="server0")
     await run.judge("a", passes=False)
     assert run.strangers == {"b"}
-    assert run.keepers["server"].waiting
+    assert run.keepers["server0"].waiting
     await run.judge("b", passes=True)
     assert run.strangers == {"b"}
     assert run.places["twin"]["reason"] == Wait.NETWORK.value
@@ -363,7 +364,7 @@ async def test_the_highest_counts_of_an_earlier_auditor_do_not_stop_a_new_one(ru
     await line_up(run, "a")
     peer, most = signer_of("a").peer_id, 2**63 - 1
     await run.keepers["auditor"].publish([TrackRecord(peer, passed=most, withheld=most)])
-    successor = auditor.Auditor(run.keepers["auditor"], None, None)
+    successor = Judge(run.keepers["auditor"], lambda peer: 0)
     record = successor._record_of(peer)
     assert decode(encode(replace(record, passed=record.passed + 1, withheld=record.withheld + 1)), TrackRecord, peer)
     assert successor._passes_of(peer, run.manifest) == auditor.MAX_PASSES

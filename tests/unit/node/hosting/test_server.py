@@ -62,7 +62,7 @@ def serve(tmp_path, monkeypatch):
                 await asyncio.Future()
 
         @contextlib.asynccontextmanager
-        async def running(_, words, output, errors=None):
+        async def running(_, words, output, errors=None, niceness=0):
             stdout = asyncio.StreamReader()
             if words[0] == "bootstrap":
                 stdout.feed_data(json.dumps(SERVED).encode() + b"\n")

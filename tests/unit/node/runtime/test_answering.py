@@ -1,5 +1,6 @@
 """When an observer answers its prompts, and with which weights."""
 
+import contextlib
 from types import SimpleNamespace
 
 import pytest
@@ -15,6 +16,7 @@ class Model:
 
     def __init__(self, folder, model=(), initial=lambda: "first"):
         self.now, self.answerer, self.has_conversations, self.warnings = 0.0, self, False, []
+        self.held = SimpleNamespace(using=contextlib.nullcontext)
         run = SimpleNamespace(model=dict(model))
         self.answering = Answering(folder, run, initial, self.warnings.append, lambda: self.now)
 

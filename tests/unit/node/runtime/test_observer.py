@@ -122,6 +122,8 @@ def test_an_observer_waits_for_a_setting_the_model_and_the_data_in_turn(monkeypa
         store=SimpleNamespace(seen=GENESIS), event=lambda kind, **fields: kind == "rest" and events.append(fields),
         transport=SimpleNamespace(admission=admission, bytes_sent=0, bytes_received=0, contacts=list),
     )  # fmt: skip
-    options: Any = SimpleNamespace(caps=None, address="", timeout=1.0, every=1, data_cache=None)
+    options: Any = SimpleNamespace(
+        caps=None, address="", timeout=1.0, every=1, data_cache=None, device="cpu", threads=1
+    )
     asyncio.run(observer.observe(session, options))
     assert [event["state"] for event in events] == ["blocked", "lacking the model", "lacking data", "", "working"]
