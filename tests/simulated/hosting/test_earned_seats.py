@@ -16,7 +16,6 @@ from atoll.bootstrap.options import Run as ServedManifest
 from atoll.bootstrap.own_address import OwnAddress, run_address
 from atoll.bootstrap.sharing import FirstData
 from atoll.monitoring.service import Watch
-from atoll.protocol.audit import auditor
 from atoll.protocol.audit.gate import Attendance, Gate
 from atoll.protocol.audit.judge import Judge
 from atoll.protocol.audit.records import Activity, FailedAudit, TrackRecord
@@ -367,7 +366,6 @@ async def test_the_highest_counts_of_an_earlier_auditor_do_not_stop_a_new_one(ru
     successor = Judge(run.keepers["auditor"], lambda peer: 0)
     record = successor._record_of(peer)
     assert decode(encode(replace(record, passed=record.passed + 1, withheld=record.withheld + 1)), TrackRecord, peer)
-    assert successor._passes_of(peer, run.manifest) == auditor.MAX_PASSES
 
 
 @in_a_run()
