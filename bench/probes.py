@@ -21,7 +21,9 @@ import re
 import sysconfig
 import time
 from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import numpy as np
@@ -139,15 +141,16 @@ def timing(model: ModelConfig, rows: int) -> None:
     samples = ArraySamples(tokens, tokens[:0], model.context, 0)
     weights = halved(spec.initial())
     probes = new_check(spec, weights, COMPARED, np.random.default_rng(0))
-    began = time.process_time()
-    probes.learn(samples.batch(np.array([0])))
-    learned = time.process_time()
-    probes.whiten([lambda place: weights[place].astype(np.float32)] * MAX_MEMBERS)
-    whitened = time.process_time()
-    for unit in range(rows):
-        probes.probe(samples.batch(np.array([unit])))
-    each = (time.process_time() - whitened) / rows
-    further = WHITENING_ROWS * max(learned - began - each, 0) + whitened - learned
+
+    def seconds_of(work: Callable[[Any], None], argument: Any) -> float:
+        began = time.process_time()
+        work(argument)
+        return time.process_time() - began
+
+    first, second = (seconds_of(probes.learn, samples.batch(np.array([unit]))) for unit in range(2))
+    whitening = seconds_of(probes.whiten, [lambda place: weights[place].astype(np.float32)] * MAX_MEMBERS)
+    each = fmean(seconds_of(probes.probe, samples.batch(np.array([unit]))) for unit in range(rows))
+    further = max(first - second, 0) + WHITENING_ROWS * max(second - each, 0) + whitening
     print(f"{each:.1f} CPU seconds for a row, and {further:.0f} more for a check")
 
 
