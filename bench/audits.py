@@ -3,7 +3,7 @@
 Everything but the clock and the network is the product's: the leases, the rounds with ``int2``, the evidence, the
 auditor and the removal. The auditor is an observer that probes 150 rows in a round. The model has 30,000 parameters::
 
-    python -m bench.audits cheats partial honest cost --framed --first-seed 3 --seeds 3 --json audits.json
+    python -m bench.audits cheats partial honest cost --framed --first-seed 6 --seeds 3 --json audits.json
 
 ``cheats``
     Four of eight members send no real work, in a run with a budget of 100 rounds. Each should be named, and the loss

@@ -3,7 +3,7 @@
 The auditor's own rules choose the commits and the rows, and weigh the counts. Only the counts are drawn by chance. Take
 the seconds from ``python -m bench.probes time``, and the miss rates from ``python -m bench.probes strength``::
 
-    python -m bench.verdicts --row 12.8 --check 39 --missed 0.11 0.03 -- --preset 150m --nodes 12 --days 14
+    python -m bench.verdicts --row 14.4 --check 47 --missed 0.11 0.03 -- --preset 150m --nodes 12 --days 14
 
 All members have passed long ago. Then one joins, or one begins to send noise, at a random moment between two commits.
 """

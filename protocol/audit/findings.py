@@ -29,6 +29,8 @@ LOWEST_RATE = 0.15
 """Honest work may always have this share of its rows missed, however well the other members do."""
 SIGNAL = 0.003
 """An honest row's z² is at least about this many times the compared values for each claimed row."""
+SIMILAR_LOAD = {SPECIFIC: 1, GENERAL: 3}
+"""Up to this multiple of the best member's load, a member must do as well. Other rows help in the general test."""
 HIGHEST_RATE = 0.35
 """A test says nothing if honest work would be missed more often."""
 CLEAR_RATE = 0.25
@@ -100,8 +102,9 @@ class Tally(msgspec.Struct, array_like=True):
 
         The last check matters when all rows suddenly get harder to find, as they may after a change of the data.
         """
-        counts = (self.missed, self.probes), self.last
-        return max((missed + math.sqrt(missed) + 1) / (probes + 2) for missed, probes in counts)
+        recent = (self.missed + math.sqrt(self.missed) + 1) / (self.probes + 2)
+        last = (self.last.missed + math.sqrt(self.last.missed)) / self.last.probes if self.last.probes else CHANCE
+        return max(recent, last)
 
     def share(self, errors: float) -> float:
         """Return the share of its claimed work that the member has done, plus so many standard errors."""
@@ -186,7 +189,7 @@ def honest_rate_of(member: Findings, test: int, checked: Iterable[Findings]) -> 
 
     def expected(best: Findings) -> float:
         signal = -NORMAL.inv_cdf(min(best.tallies[test].highest_rate, CHANCE))
-        return NORMAL.cdf(-signal * min(math.sqrt(best.load / member.load), 1.0))
+        return NORMAL.cdf(-signal * min(math.sqrt(SIMILAR_LOAD[test] * best.load / member.load), 1.0))
 
     by_load = NORMAL.cdf(-math.sqrt(SIGNAL / member.load)) if test == SPECIFIC else 0.0
     return max(min(map(expected, checked)), by_load, LOWEST_RATE)
