@@ -2,6 +2,7 @@
 
 import json
 import sys
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -70,6 +71,7 @@ def test_the_observer_continues_the_tokens_of_training(tmp_path, template):
     answerer.follow = answerer.tokenizer.decode
     encoder = Encoder(answerer.tokenizer, data)
     evaluator = SimpleNamespace(answerer=answerer, has_conversations=template is not None)
+    evaluator.held = SimpleNamespace(using=nullcontext)
     answering = Answering(tmp_path, SimpleNamespace(model={}), spec_of(model).initial, pytest.fail)
     source = Source("rows.jsonl", tmp_path / "rows.jsonl")
     for row, columns in INSTRUCTIONS + (CONVERSATIONS if template else []):

@@ -217,7 +217,7 @@ def test_an_upload_has_the_loss_of_its_own_step(hub, observer, monkeypatch, step
     on_server = {"loss/validation": [(0, 5.0), (2, 4.0)]}
     monkeypatch.setattr("atoll.node.runtime.contributors.ask_results", AsyncMock(return_value=on_server))
     observer.chains = [None]
-    options = SimpleNamespace(address="", timeout=1.0, every=100, data_cache=None, name="")
+    options = SimpleNamespace(address="", timeout=1.0, every=100, data_cache=None, name="", device="cpu", threads=1)
     job = Publisher(observer, PublishOptions(NAME, HOUR, 1), [])
     asyncio.run(observing.observe(observer, options, job))
     assert f"5 (outer step 0) | 1.25 (outer step {step})" in hub.models[NAME]["README.md"].decode()
