@@ -96,8 +96,8 @@ class AuditBook:
 
     def _drop_oldest(self) -> None:
         members = [signed.record for signed in self._signed.values() if isinstance(signed.record, TrackRecord)]
-        named = [record for record in members if record.is_named or isinstance(record, ShortRecord)]
-        others = [record for record in members if not (record.is_named or isinstance(record, ShortRecord))]
+        named = [record for record in members if record.has_lost_credit]
+        others = [record for record in members if not record.has_lost_credit]
         for record in [*named[:-MAX_NAMED], *others[:-MAX_OTHERS]]:
             del self._signed[record.peer]
 

@@ -66,6 +66,11 @@ class TrackRecord(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_f
         return bool(self.failed)
 
     @property
+    def has_lost_credit(self) -> bool:
+        """Whether it is named, or credited only with a share of its work. A pardon undoes both."""
+        return self.is_named or isinstance(self, ShortRecord)
+
+    @property
     def is_withholding(self) -> bool:
         return self.withheld >= WITHHELD_LIMIT
 

@@ -136,11 +136,12 @@ async def propose_ban(
 
 
 async def propose_unban(steering: Steering, wanted: Sequence[str]) -> Proposal:
-    """Propose to lift bans, and to pardon members that the auditor has named. It raises like :class:`Steering`."""
+    """Propose to lift bans, and to pardon members that audits have cost credit. It raises like :class:`Steering`."""
     phase = await steering.look()
     banned = phase.manifest.access.banned
     book = await steering.audit_book()
-    named = named_peers(book or AuditBook(), phase)
+    records = (book or AuditBook()).records(phase)
+    named = [peer for peer, record in records.items() if record.has_lost_credit]
     remembered = await fetch_names(steering.client.transport, steering.bootstrap(), PATIENCE)
     names = {peer: remembered.get(peer, "") for peer in (*banned, *named)}
     hint = "`atoll run bans` lists the banned peers"

@@ -10,7 +10,7 @@ from atoll.monitoring.phase_rows import phase_row
 from atoll.node.organiser.steering.audits import _explain, audits_of, describe_audits, propose_audits
 from atoll.node.organiser.steering.bans import propose_ban, propose_unban
 from atoll.node.organiser.steering.changes import Change
-from atoll.protocol.audit.records import Activity, FailedAudit, TrackRecord, sign_record
+from atoll.protocol.audit.records import Activity, FailedAudit, ShortRecord, TrackRecord, sign_record
 from atoll.protocol.base.errors import ManifestError, UsageError
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.identity import FastSigner
@@ -123,6 +123,19 @@ def test_removed_peers_confirm_no_state_unless_their_removal_is_withdrawn(run):
         done = await terminal.do(propose_audits, remove=False)
         assert (done["status"], run.log.newest.bases) == ("paused", (true,))
         await terminal.do("resume", NOTHING)
+
+    run.act(scenario)
+
+
+def test_a_pardon_restores_the_credit_that_was_lost_for_partial_work(run):
+    async def scenario(terminal):
+        await start_audits(terminal)
+        phase, book, signer = run.log.newest, run.keeper.book, FastSigner(AUDITOR)
+        record = ShortRecord("sim-p2", share=0.4, phase=phase.number)
+        book.add([sign_record(phase.first.run_id, record, book.serial_of(AUDITOR) + 1, signer)], phase, signer)
+        assert book.records(phase)["sim-p2"].credited(100) == 40
+        await terminal.do(propose_unban, ["sim-p2"])
+        assert book.records(run.log.newest)["sim-p2"].credited(100) == 100
 
     run.act(scenario)
 
