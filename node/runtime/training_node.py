@@ -254,11 +254,9 @@ class TrainingNode:
             if feed.fault is not None:  # The feed keeps trying, and a trainer would only occupy the device.
                 raise obstacle_of(feed.fault, whole, Lack.DATA)
         compiling = {"reason": "compiling kernels, which happens once per machine"}
-        parameters = whole.manifest.state.parameters
-        must_compile = await aside(partial(has_to_compile, whole.folder, parameters))
+        must_compile = await aside(partial(has_to_compile, whole.folder, whole.manifest))
         whole.event("state", state="starting", **compiling if must_compile else {})
-        preparing = aside(partial(prepare, whole.folder, parameters)) if self._trained_in is None else asyncio.sleep(0)
-        prepared = asyncio.create_task(preparing)
+        prepared = asyncio.create_task(aside(partial(prepare, whole.folder, whole.manifest)))
         stack.callback(prepared.cancel)
         start = partial(
             self._start_trainer,

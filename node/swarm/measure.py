@@ -74,7 +74,7 @@ def measure(
         evaluator.loss(host)
         found |= {"evaluation": time.monotonic() - started, "ngram": evaluator.ngrams()}
         # Fill the kernel cache now, or all nodes would compile the same kernels at once.
-        prepare(parameters=manifest.state.parameters)
+        prepare(manifest=manifest)
     return found
 
 

@@ -236,7 +236,7 @@ class CenteredClipping(ClippedNorms):
             sizes = replace(sizes, is_divided=True)
 
         of_decoded = partial(self._decoded_gram, payloads, size)
-        has_kernels = codec.level_bits > 0 and kernels.backend() == "numba"
+        has_kernels = codec.level_bits > 0 and kernels.table().block_products is not None
         gram: robust.Doubles | robust.Products
         # The kernels multiply the encoded blocks. A large int8 group computes only what clipping asks for.
         if not has_kernels:

@@ -16,6 +16,7 @@ from .float32 import Float32
 from .int2 import Int2
 from .int4 import Int4
 from .int8 import Int8
+from .kernels import ALWAYS_USED
 from .kernels_numba import DENSITIES
 from .lowrank import LowRank
 from .sparse import Sparse
@@ -59,6 +60,7 @@ __all__ = [
     "averages_codec",
     "get_codec",
     "has_density",
+    "kernels_of",
 ]
 
 
@@ -73,6 +75,11 @@ def get_codec(name: str) -> Codec:
 def has_density(name: object) -> bool:
     """Return whether ``codec.density`` applies to a value of ``codec.name``, which may be missing or invalid."""
     return isinstance(name, str) and name in CODECS and CODECS[name].has_density
+
+
+def kernels_of(name: str) -> frozenset[str]:
+    """Return the kernels of a run whose contributions use the codec ``name``."""
+    return ALWAYS_USED | get_codec(name).kernels | averages_codec(name).kernels
 
 
 def averages_codec(name: str) -> Codec:

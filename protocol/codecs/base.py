@@ -68,6 +68,8 @@ class Codec(ABC):
 
     0.1 means 1 % after 100 rounds. docs/reference/planner.md has the trials.
     """
+    kernels: ClassVar[frozenset[str]] = frozenset()
+    """The kernels that only this codec needs, and that a node therefore compiles only for a run that has it."""
     device_encoder: ClassVar[str] = ""
     """The module of ``node/islands/encoding`` that encodes on a GPU, or empty if only the host encodes."""
 

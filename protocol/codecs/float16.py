@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from .base import LIMIT_BITS, Bytes, Codec, Floats
-from .kernels import table
+from .kernels import family, table
 
 MOST = 65504.0
 """The largest finite float16."""
@@ -19,6 +19,7 @@ class Float16(Codec):
 
     name = "float16"
     protocol = 1
+    kernels = family("float16")
     lossless = False
     device_encoder = "floats_torch"
 

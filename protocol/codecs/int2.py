@@ -12,7 +12,7 @@ import numpy as np
 
 from .base import LIMIT_BITS, Bytes, Codec, Floats
 from .int8 import BLOCK
-from .kernels import table
+from .kernels import PRODUCTS, family, table
 from .sparse import MAGNITUDE_LIMIT
 
 
@@ -26,6 +26,7 @@ class Int2(Codec):
     name = "int2"
     summary = "blockwise; 14 times less"
     protocol = 9
+    kernels = family("int2") | PRODUCTS
     lossless = False
     level_bits = 2
     is_noisy = True

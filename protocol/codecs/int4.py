@@ -11,7 +11,7 @@ import numpy as np
 
 from .base import LIMIT_BITS, Bytes, Codec, Floats
 from .int8 import BLOCK, SCALE_LIMIT
-from .kernels import table
+from .kernels import PRODUCTS, family, table
 
 
 class Int4(Codec):
@@ -24,6 +24,7 @@ class Int4(Codec):
     name = "int4"
     summary = 'blockwise; 7.5 times less traffic than "float32"'
     protocol = 1
+    kernels = family("int4") | PRODUCTS
     lossless = False
     level_bits = 4
     loss_cost = 0.02

@@ -10,7 +10,7 @@ from __future__ import annotations
 import numpy as np
 
 from .base import LIMIT_BITS, Bytes, Codec, Floats
-from .kernels import table
+from .kernels import PRODUCTS, family, table
 
 BLOCK = 64
 SCALE_LIMIT = 0x5C80
@@ -28,6 +28,7 @@ class Int8(Codec):
 
     name = "int8"
     protocol = 1
+    kernels = family("int8") | PRODUCTS
     lossless = False
     level_bits = 8
     device_encoder = "blocks_torch"

@@ -2,7 +2,8 @@
 
 Two implementations give identical bits. :mod:`.kernels_numpy` is available at once. :mod:`.kernels_numba` is faster but
 must be compiled by :func:`warm_up`, which takes a few seconds, or less than one from the cache. The numpy kernels run
-until then, and wherever numba does not work. Importing this module imports neither numba nor torch.
+until then, in place of those that were not asked for, and wherever numba does not work. Importing this module imports
+neither numba nor torch.
 """
 
 from __future__ import annotations
@@ -11,9 +12,9 @@ import ctypes
 import logging
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
@@ -80,10 +81,16 @@ class Kernels:
 NAMES = tuple(field.name for field in fields(Kernels) if field.name != "name" and field.default is not None)
 """The kernels that every implementation has, and whose bits are the same on every machine."""
 NUMPY = Kernels("numpy", **{name: getattr(kernels_numpy, name) for name in NAMES})
+PRODUCTS = frozenset({"block_products", "int8_dot"})
+ALL = frozenset(NAMES) | PRODUCTS
+ALWAYS_USED = frozenset(
+    {"largest", "outer_nesterov", "outer_delayed", "outer_sgd", "contribution", "float32_add", "theta0_normal"}
+)
+"""The kernels of a run with any codec."""
 
 _lock = threading.Lock()
 _active = NUMPY
-_warm = False
+_warm: frozenset[str] = frozenset()
 _cache_dir: Path | None = None
 _allow_numba = True
 
@@ -98,6 +105,23 @@ def backend() -> str:
     return _active.name
 
 
+def family(codec: str) -> frozenset[str]:
+    """Return the kernels that are named after a codec, such as ``int8_encode``."""
+    return frozenset(name for name in NAMES if name.startswith(f"{codec}_"))
+
+
+def cache_folder() -> Path | None:
+    """Return the ``cache_dir`` of the last :func:`configure`."""
+    return _cache_dir
+
+
+def is_cached(names: Collection[str], cache_dir: Path) -> bool:
+    """Return whether a folder has compiled code for all of these kernels. Raises :class:`OSError`."""
+    # numba calls its index kernels_numba.largest-52.py311.nbi, for example.
+    cached = {file.name.partition(".")[2].partition("-")[0] for file in cache_dir.rglob("*.nbi")}
+    return cached.issuperset(names)
+
+
 def configure(*, cache_dir: Path | None = None, numba: bool = True) -> None:
     """Switch back to the numpy kernels and set the options for the next :func:`warm_up`.
 
@@ -108,21 +132,25 @@ def configure(*, cache_dir: Path | None = None, numba: bool = True) -> None:
     global _cache_dir, _allow_numba, _active, _warm
     with _lock:
         _cache_dir, _allow_numba = cache_dir, numba
-        _active, _warm = NUMPY, False
+        _active, _warm = NUMPY, frozenset()
 
 
-def warm_up() -> str:
+def warm_up(names: Collection[str] = ALL) -> str:
     """Compile the numba kernels, check them against numpy's and activate them. Return :func:`backend`.
 
     With a cold cache this takes seconds, so call it in a thread before the peer starts to report. It never fails.
     Without a usable cache it compiles for this process only, and without a usable numba it logs a warning and keeps the
     slower numpy kernels.
+
+    Args:
+        names: The kernels to compile. Those of earlier calls stay compiled.
     """
     global _active, _warm
     with _lock:
-        if not _warm:
-            _active = _compiled() if _allow_numba else NUMPY
-            _warm = True
+        if not _warm.issuperset(names):
+            wanted = _warm.union(names)
+            _active = _compiled(wanted) if _allow_numba else NUMPY
+            _warm = wanted
         return _active.name
 
 
@@ -137,14 +165,14 @@ def using(kernels: Kernels) -> Iterator[None]:
         _active = before
 
 
-def _compiled() -> Kernels:
+def _compiled(names: Collection[str]) -> Kernels:
     # numba, its cache and LLVM can fail in many ways: an incompatible numpy, a read-only or damaged cache, an unknown
     # CPU. None of them may stop a peer, so every exception is caught.
     for how in ("with the cache", "with the cache emptied", "without a cache"):
         if how == "with the cache emptied" and not _empty_cache():
             continue
         try:
-            kernels = compile_kernels(cache=how != "without a cache", cache_dir=_cache_dir)
+            kernels = compile_kernels(cache=how != "without a cache", cache_dir=_cache_dir, names=names)
         except Exception as error:
             log.warning("numba could not compile the kernels %s: %s: %s", how, type(error).__name__, error)
             continue
@@ -170,8 +198,8 @@ def _empty_cache() -> bool:
     return bool(files)
 
 
-def compile_kernels(*, cache: bool, cache_dir: Path | None = None) -> Kernels:
-    """Compile :mod:`.kernels_numba` for this CPU. Errors from numba propagate."""
+def compile_kernels(*, cache: bool, cache_dir: Path | None = None, names: Collection[str] = ALL) -> Kernels:
+    """Compile the named kernels of :mod:`.kernels_numba` for this CPU. Errors from numba propagate."""
     import numba
     from numba import types
     from numba.extending import register_jitable
@@ -230,7 +258,8 @@ def compile_kernels(*, cache: bool, cache_dir: Path | None = None) -> Kernels:
         numba.config.CACHE_DIR = str(cache_dir)
     try:
         compiled: dict[str, Any] = {}
-        for name, signature in signatures.items():
+        for name in sorted(names):
+            signature = signatures[name]
             is_bit_exact = name in NAMES
             source = kernels_numba if is_bit_exact else kernels_blocks
             # Only inner products, whose bits may differ between peers, may be reordered.
@@ -239,7 +268,7 @@ def compile_kernels(*, cache: bool, cache_dir: Path | None = None) -> Kernels:
             # vectorisation.
             compile_kernel = numba.njit(signature, nogil=True, cache=cache, fastmath=fastmath, error_model="numpy")
             compiled[name] = compile_kernel(getattr(source, name))
-        return Kernels("numba", **compiled)
+        return replace(NUMPY, name="numba", **compiled)
     finally:
         numba.config.CACHE_DIR = before
 

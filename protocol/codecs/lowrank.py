@@ -16,6 +16,7 @@ class LowRank(Int4):
     summary = "matrices as factors"
     protocol = 1
     has_factors = True
+    kernels = Int4.kernels | {"matrix_times", "times_matrix", "outer_add", "orthonormal"}
     loss_cost = 0.0
     """Plans do not offer this codec, whose cost depends on the rank."""
     device_encoder = ""

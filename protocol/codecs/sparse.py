@@ -10,7 +10,7 @@ from __future__ import annotations
 import numpy as np
 
 from .base import LIMIT_BITS, Bytes, Codec, Floats
-from .kernels import table
+from .kernels import family, table
 from .kernels_numba import DENSITIES
 
 STRETCH = 4096
@@ -47,6 +47,7 @@ class Sparse(Codec):
     protocol = 1
     version = 2
     """Version 1 encoded averages as ``int8``."""
+    kernels = family("sparse")
     lossless = False
     is_sparse = True
     has_density = True

@@ -16,7 +16,7 @@ from atoll.protocol.base.errors import PeerMisbehaved
 
 from .base import LIMIT_BITS, Bytes, Codec, Floats
 from .int8 import BLOCK, SCALE_LIMIT, Int8
-from .kernels import frozen, table
+from .kernels import family, frozen, table
 from .sparse import KEPT, STRETCH, with_density
 
 MOST = STRETCH // KEPT
@@ -33,6 +33,7 @@ class Union(Codec):
     """
 
     name = "union"
+    kernels = family("union")
     lossless = False
     fixed = False
     _invalid = "counts, indices or scales that are out of range, or a length that does not match them"

@@ -4,34 +4,47 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
+from collections.abc import Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from atoll.protocol.base.errors import StateError
+from atoll.protocol.base.file_lock import FileLock, LockHeld
 from atoll.protocol.base.state_folder import state_home
+
+if TYPE_CHECKING:
+    from atoll.protocol.rules.manifest import Manifest
 
 SMALL_MODEL = 300_000
 """Up to so many parameters, numpy codes a contribution within a tenth of a second, so numba is not worth its start."""
+LONGEST_WAIT = 60.0
+"""The seconds for which a process waits for another that is compiling. That one may have been suspended."""
 
 
-def has_to_compile(state: Path | None = None, parameters: int | None = None) -> bool:
-    """Return whether :func:`prepare` must compile. That takes up to half a minute, once per machine."""
-    if _is_small(parameters):
+def has_to_compile(state: Path | None = None, manifest: Manifest | None = None) -> bool:
+    """Return whether :func:`prepare` must compile. That takes up to half a minute, once per machine and codec."""
+    from atoll.protocol.codecs import kernels
+
+    names = _kernels_of(manifest)
+    if not names:
         return False
     cache = _cache(state)
     try:
-        return cache is None or not cache.is_dir() or not any(cache.iterdir())
+        return cache is None or not kernels.is_cached(names, cache)
     except OSError:  # The home folder is another user's, as for a service that inherits root's HOME.
         return True
 
 
-def prepare(state: Path | None = None, parameters: int | None = None) -> None:
+def prepare(state: Path | None = None, manifest: Manifest | None = None) -> None:
     """Compile or load the kernels, run the self-test, and tune the memory allocator for chunk buffers.
 
-    This takes seconds of CPU time when the cache is empty, so call it in a thread.
+    This takes seconds of CPU time when the cache is empty, so call it in a thread. Call it again for each phase of a
+    run, whose codec may change.
 
     Args:
         state: The state folder.
-        parameters: The size of the run's state, if it is known. A small one needs only the numpy kernels.
+        manifest: The run, of which only the kernels are compiled. None compiles those of all runs.
 
     Raises:
         ResourceError: This machine's results differ from the reference.
@@ -42,14 +55,43 @@ def prepare(state: Path | None = None, parameters: int | None = None) -> None:
 
     keep_freed_memory()
 
-    if not _is_small(parameters):
-        kernels.configure(cache_dir=_cache(state))
-        kernels.warm_up()
+    names = _kernels_of(manifest)
+    if names:
+        cache = _cache(state)
+        if cache != kernels.cache_folder():
+            kernels.configure(cache_dir=cache)
+        with _only_compiler(cache) if has_to_compile(state, manifest) else contextlib.nullcontext():
+            kernels.warm_up(names)
     self_test()
 
 
-def _is_small(parameters: int | None) -> bool:
-    return parameters is not None and parameters <= SMALL_MODEL
+def _kernels_of(manifest: Manifest | None) -> frozenset[str]:
+    from atoll.protocol.codecs import CODECS, kernels, kernels_of
+
+    if manifest is None:
+        return kernels.ALL
+    if manifest.state.parameters <= SMALL_MODEL:
+        return frozenset()
+    names = kernels_of(manifest.codec.name)
+    if manifest.stages.count > 1 and manifest.stages.activations in CODECS:
+        names |= kernels_of(manifest.stages.activations)
+    return names
+
+
+@contextlib.contextmanager
+def _only_compiler(cache: Path | None) -> Iterator[None]:
+    """Wait while another process fills the cache, so that nodes that start together compile only once."""
+    deadline = time.monotonic() + LONGEST_WAIT
+    with contextlib.ExitStack() as stack:
+        while cache is not None and time.monotonic() < deadline:
+            try:
+                stack.callback(FileLock(cache / "lock").close)
+                break
+            except LockHeld:
+                time.sleep(0.2)
+            except OSError:  # The lock only saves time.
+                break
+        yield
 
 
 def _cache(state: Path | None = None) -> Path | None:

@@ -145,7 +145,7 @@ def test_an_unusable_cache_is_not_the_end(
     file.write_text("in the way")
     asked, ready = [], compiled()
 
-    def compile_(*, cache: bool, cache_dir: Path | None) -> kernels.Kernels:
+    def compile_(*, cache: bool, cache_dir: Path | None, names: Any) -> kernels.Kernels:
         asked.append(cache)
         if cache:
             assert cache_dir == file
@@ -163,7 +163,7 @@ def test_an_unusable_cache_is_not_the_end(
 def test_a_node_caches_in_its_state_folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     asked, ready = [], compiled()
 
-    def compile_(*, cache: bool, cache_dir: Path | None) -> kernels.Kernels:
+    def compile_(*, cache: bool, cache_dir: Path | None, names: Any) -> kernels.Kernels:
         asked.append((cache, cache_dir))
         return ready
 
