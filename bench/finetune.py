@@ -3,9 +3,10 @@
 ``facts``  The first commands of the hosting guide teach 15 facts in 120 short chats: ``atoll host`` with no training
            option, and two nodes. The export is asked 45 paraphrases that share almost no words with the trained ones,
            and the everyday questions that the base answers and no run rehearses. Keywords score the answers. The
-           targets are 75 % of the facts, 80 % of the everyday answers, and at most 5 % taught answers among those.
-           The defaults were chosen on ``--facts shop``. ``--trl`` trains TRL's ``SFTTrainer`` instead, for as many
-           epochs, with batches of eight and atoll's peak learning rate.
+           defaults were chosen on ``--facts shop`` and ``ferry``. ``--trl`` trains TRL's ``SFTTrainer`` instead, for as
+           many epochs, with batches of eight and atoll's peak learning rate. The targets are at most two facts fewer
+           than TRL, and 88 % of the everyday answers. ``--peft`` also times a plain peft loop. From ``atoll host`` to
+           the first answer, atoll should take at most 1.3 times as long, and within 1.5 times what it has predicted.
 ``handbook`` The same commands train on a document that states those facts, and the export is asked the same questions.
 ``varied`` ``atoll swarm --epochs 3`` trains on 100 varied conversations, with and without rehearsal. That should raise
            the loss of 50 further ones by at most 1 %.
@@ -368,7 +369,7 @@ async def take_turns(run: Run, turns: int = 5, warm_up: int = 2) -> Row:
 def main() -> None:
     parts: dict[str, Callable[[Path], Row]] = {
         "facts": lambda folder: first_screen.measure_facts(
-            folder, options.facts, with_trl=options.trl, picture=options.picture
+            folder, options.facts, peer=options.peer, seed=options.seed, picture=options.picture
         ),
         "handbook": lambda folder: first_screen.measure_handbook(folder, options.facts),
         "varied": first_screen.measure_varied,
@@ -382,13 +383,16 @@ def main() -> None:
     }
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("part", choices=parts)
-    parser.add_argument("--seed", type=int, default=0, help="the seed of `outer` and `averages`")
-    parser.add_argument("--trl", action="store_true", help="train `facts` with TRL instead of atoll")
-    parser.add_argument("--facts", choices=("ferry", "shop"), default="ferry", help="the data of `facts`")
+    parser.add_argument("--seed", type=int, default=0, help="the seed of `facts`, `outer` and `averages`")
+    parser.add_argument("--trl", action="store_const", const="trl", dest="peer", help="train `facts` with TRL instead")
+    parser.add_argument("--peft", action="store_const", const="peft", dest="peer", help="time `facts` against peft")
+    parser.add_argument("--facts", choices=("campsite", "ferry", "shop"), default="campsite", help="its data")
+    parser.add_argument("--model", default=first_screen.MODEL, help="the model of `facts`, `handbook` and `varied`")
     parser.add_argument("--picture", type=Path, help="a PNG file for the page of `facts`, which needs Chromium")
     parser.add_argument("--set", action="append", default=[], help="a manifest field of `turns`, as KEY=VALUE")
     parser.add_argument("--keep", type=Path, help="a new folder for the runs and their exports")
     options = parser.parse_args()
+    first_screen.MODEL = options.model
     end_on_sigterm()
     with tempfile.TemporaryDirectory(prefix="atoll-finetune-") as folder:
         (place := options.keep or Path(folder)).mkdir(exist_ok=True)

@@ -7,7 +7,9 @@ import json
 import random
 import re
 import socket
+import subprocess
 import sys
+import time
 import tomllib
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -35,13 +37,31 @@ PICTURED_AT = 0.85
 PICTURE_WIDTH = 1180
 
 
-def measure_facts(folder: Path, name: str, *, with_trl: bool, picture: Path | None) -> Row:
+def measure_facts(folder: Path, name: str, *, peer: str | None, seed: int, picture: Path | None) -> Row:
+    """Teach a set's facts. With the ``peer`` "trl", TRL does so instead, and "peft" is timed after atoll."""
     facts, everyday = read_set(name)
     chats = [chat(question, fact.answer) for fact in facts for question in fact.questions]
     random.Random(0).shuffle(chats)
     judge = Judge(MODEL)
-    model, row = _train_trl(folder, chats, judge) if with_trl else _train_chats(folder, chats, picture)
+    model, row = _train_trl(folder, chats, judge, seed) if peer == "trl" else _train_chats(folder, chats, seed, picture)
+    if peer == "peft":
+        row["peft_seconds"] = _time_plain_loop(folder, len(chats))
+        row["time_ratio"] = row["seconds"] / row["peft_seconds"]
     return row | _score(judge, model, facts, everyday)
+
+
+def _time_plain_loop(folder: Path, chats: int) -> float:
+    words = [MODEL, str(folder / "chats.jsonl"), f"{tuning_epochs(chats):.0f}", UNRELATED_PROMPT]
+    began = time.monotonic()
+    command = [sys.executable, "-m", "bench.support.plain_lora", *words]
+    subprocess.run(command, env=_first_use(folder), stdout=sys.stderr, check=True)
+    return time.monotonic() - began
+
+
+def _first_use(folder: Path) -> dict[str, str]:
+    """Return the environment of a user who has set no threads, and has never run atoll."""
+    environment = child_environment(1) | {"XDG_STATE_HOME": str(folder / "state-home")}
+    return {name: value for name, value in environment.items() if not name.endswith("_NUM_THREADS")}
 
 
 def measure_handbook(folder: Path, name: str) -> Row:
@@ -92,8 +112,8 @@ def _options(folder: Path, chats: Sequence[list[Row]]) -> list[str]:
     return ["--model", MODEL, "--lora", "8", "--data", str(data)]
 
 
-def _train_chats(folder: Path, chats: Sequence[list[Row]], picture: Path | None) -> tuple[Any, Row]:
-    options = _options(folder, chats)
+def _train_chats(folder: Path, chats: Sequence[list[Row]], seed: int, picture: Path | None) -> tuple[Any, Row]:
+    options = _options(folder, chats) + ([f"--set=model.seed={seed}"] if seed else [])
     if picture is not None:
         prompts = [{"messages": chats[0]}, {"prompt": UNRELATED_PROMPT}]
         (folder / "prompts.jsonl").write_text("".join(json.dumps(prompt) + "\n" for prompt in prompts))
@@ -102,19 +122,23 @@ def _train_chats(folder: Path, chats: Sequence[list[Row]], picture: Path | None)
 
 
 def _train_hosted(folder: Path, options: list[str], picture: Path | None = None) -> tuple[Any, Row]:
-    """Run the server and two nodes. Their further options only keep them on this machine, and in ``folder``."""
-    environment = child_environment(1)
+    """Run the server and two nodes, and time them up to the first answer.
+
+    Their further options only keep them on this machine, and in ``folder``.
+    """
+    environment = _first_use(folder)
     address_file = folder / "address"
     http = f"127.0.0.1:{_free_port()}"
     url = f"http://{http}/"
     options = [*options, "--state", str(folder / "host"), "--address-file", str(address_file)]
     options += ["--public-name", "127.0.0.1", "--listen", f"127.0.0.1:{_free_port()}", "--http", http]
     with Interrupts() as interrupts, Family() as family:
+        began = time.monotonic()
         family.start("host", folder / "host-log", ["atoll", "host", *options], environment)
 
         def wait_until(condition: Callable[[], object]) -> None:
             while not condition():
-                if interrupts.wait(2.0):
+                if interrupts.wait(0.5):
                     raise KeyboardInterrupt
                 for child in family.children.values():
                     if child.code:
@@ -124,15 +148,20 @@ def _train_hosted(folder: Path, options: list[str], picture: Path | None = None)
             return json.loads(fetch(f"{url}api/run"))
 
         wait_until(address_file.exists)
-        nodes = [start_node(family, folder, index, url, environment, ["--threads", "1"]) for index in range(2)]
+        nodes = [start_node(family, folder, index, url, environment) for index in range(2)]
         if picture is not None:
             wait_until(lambda: page()["done"] >= PICTURED_AT)
             _take_picture(url, picture)
         wait_until(lambda: all(node.code is not None for node in nodes))
-        wait_until(lambda: "has finished at" in (folder / "host-log" / "output.log").read_text())
+        question = ["generate", url, "--chat", "--temperature", "0", "--prompt", UNRELATED_PROMPT, "-n", "32"]
+        subprocess.run([sys.executable, "-m", "atoll", *question], env=environment, stdout=sys.stderr, check=True)
+        seconds = time.monotonic() - began
+        log = folder / "host-log" / "output.log"
+        wait_until(lambda: "has finished at" in log.read_text())
         verdict = page()["verdict"]["text"]
     model, row = _exported(folder / "node-0")
-    return model, row | {"verdict": verdict}
+    plan = next(line for line in log.read_text().splitlines() if line.startswith("plan "))
+    return model, row | {"verdict": verdict, "plan": " ".join(plan.split()[1:]), "seconds": seconds}
 
 
 def _free_port() -> int:
@@ -181,13 +210,13 @@ def _default_rate(folder: Path, chats: Sequence[list[Row]]) -> float:
     return float(tomllib.loads(file.read_text())["inner"]["adamw_lr"])
 
 
-def _train_trl(folder: Path, chats: Sequence[list[Row]], judge: Judge) -> tuple[Any, Row]:
+def _train_trl(folder: Path, chats: Sequence[list[Row]], judge: Judge, seed: int) -> tuple[Any, Row]:
     from datasets import Dataset
     from peft import LoraConfig
     from transformers import AutoTokenizer
     from trl import SFTConfig, SFTTrainer
 
-    torch.manual_seed(0)
+    torch.manual_seed(seed)
     epochs = tuning_epochs(len(chats))
     rate = _default_rate(folder, chats)
     settings = SFTConfig(
@@ -196,7 +225,8 @@ def _train_trl(folder: Path, chats: Sequence[list[Row]], judge: Judge) -> tuple[
         learning_rate=rate,
         num_train_epochs=epochs,
         use_cpu=True,
-        bf16=False,
+        seed=seed,
+        bf16=bool(torch.cpu.get_capabilities().get("avx512_bf16")),
         gradient_checkpointing=False,
         save_strategy="no",
     )

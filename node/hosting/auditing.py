@@ -23,12 +23,12 @@ def observer_here(options: ServerOptions, observer_memory: int) -> Observer:
     """Return what this machine can give to audits, if the server with its observer takes so many bytes of RAM."""
     if options.observer is False:
         return Observer(obstacle="--no-observer was given")
-    return Observer(_device(options), available_memory() - observer_memory, threads=options.threads or 0, cores=cores())
+    device = device_here(options.device or "auto")
+    return Observer(device, available_memory() - observer_memory, threads=options.threads or 0, cores=cores())
 
 
-def _device(options: ServerOptions) -> Gpu:
-    """Return the device that the observer will choose. Looking at GPUs takes seconds."""
-    name = options.device or "auto"
+def device_here(name: str) -> Gpu:
+    """Return the device that a value of ``--device`` chooses. Looking at GPUs takes seconds."""
     cards = []
     if name != "cpu" and may_have_gpu():
         with contextlib.suppress(ResourceError):  # The observer reports a broken driver.
@@ -50,12 +50,14 @@ class AuditStatus:
         observer: The peer id of this server's observer.
         no_observer: Why that does not run, or an empty string.
         planned: What the plan has said of the audits, if that still holds.
+        was_trial: Whether the run began without audits because nobody else could join, which has changed.
     """
 
     manifest: Manifest
     observer: str
     no_observer: str
     planned: str = ""
+    was_trial: bool = False
 
     @property
     def is_named_here(self) -> bool:
@@ -85,7 +87,8 @@ class AuditStatus:
         is_unaudited = not manifest.audit.auditor or (self.is_named_here and self.no_observer)
         if manifest.access.admit == "earned" and is_unaudited and UNAUDITED_STRANGERS not in self.describe():
             blocks.append([f"{UNAUDITED_STRANGERS}."])
-        if is_brief or not manifest.access.steerable:
+        is_decided = is_brief and not (self.was_trial and is_unaudited)
+        if is_decided or not manifest.access.steerable:
             return blocks
         command = f"atoll run audit {address} --key {key}"
         is_possible = manifest.protocol >= AUDIT_PROTOCOL and not manifest.audit_obstacle

@@ -20,7 +20,7 @@ from atoll.node.planning.traffic_budget import TrafficBudget
 from atoll.protocol.libp2p.daemon.proxied import TRUSTED_PROXIES
 from atoll.protocol.sync.file_list import SCHEME
 from atoll.protocol.watch.about import Recruiting
-from atoll.protocol.wire.address import listen_addresses, read_address
+from atoll.protocol.wire.address import Multiaddr, listen_addresses, read_address
 
 from . import HTTP_PORT, PORT
 
@@ -263,6 +263,10 @@ class ServerOptions(BootstrapOptions, ObserverOptions):
     def has_tunnel(self) -> bool:
         """Whether the public name is the URL of a tunnel or reverse proxy, which carries the page and the peers."""
         return "://" in (self.public_name or "")
+
+    def is_trial(self, public: Multiaddr) -> bool:
+        """Return whether only this machine can join a server with this address, as when its organiser tries a run."""
+        return public.loopback and not (self.has_tunnel or self.upnp or self.announce)
 
     @property
     def is_named_by_router(self) -> bool:

@@ -203,8 +203,7 @@ class Summary:
 
     @property
     def _is_local(self) -> bool:
-        """Whether only this machine can join, as when the organiser tries a run alone."""
-        return self.public.loopback and not (self.options.has_tunnel or self.options.upnp or self.options.announce)
+        return self.options.is_trial(self.public)
 
     @property
     def _needed(self) -> int:

@@ -26,6 +26,7 @@ THREAD_SPEED = 7.5e10
 SECONDS_PER_PRODUCT = 1e-9
 """The time for one value of one update in a probe. The host multiplies them, and its memory limits that."""
 NAME_A_NODE = "`atoll run audit` can name a node"
+TRIAL = "only this machine can join"
 UNAUDITED_STRANGERS = (
     "Without an auditor, nobody checks the strangers, and only as many get in as the quorum needs. Host the run with "
     "audits on a server that has the memory, name a node with `atoll run audit`, or use --admit ticket"
@@ -42,6 +43,7 @@ class Observer:
         cores: Those of its CPU.
         ram: The bytes that the server has to spare beside the observer.
         obstacle: Why it cannot audit any model, or an empty string.
+        is_in_trial: Whether only the server's own machine can join, so that all nodes are the organiser's.
     """
 
     device: Gpu = GPUS["cpu"]
@@ -49,6 +51,7 @@ class Observer:
     obstacle: str = ""
     threads: int = 0
     cores: int = 2
+    is_in_trial: bool = False
 
     def operations_per_second(self, size: CheckSize) -> float:
         if self.device.name != "cpu":
@@ -108,7 +111,9 @@ class AuditPlan:
             return f"by {auditor} {self.cost.describe(is_brief=is_brief)}"
         if self.has_strangers:
             return f"none, because {self.reason}. {UNAUDITED_STRANGERS}"
-        return f"none, because {self.reason}" + (f"; {NAME_A_NODE}" if self.is_possible else "")
+        if not self.is_possible or self.reason == TRIAL:
+            return f"none, because {self.reason}"
+        return f"none, because {self.reason}; {NAME_A_NODE}"
 
     def to_json(self) -> dict[str, Any]:
         return {"auditor": self.auditor, "cost": self.cost and asdict(self.cost), "reason": self.reason or None}
@@ -149,17 +154,18 @@ def plan_audits(found: Prediction, given: RunSettings, observer: Observer, is_wa
     if is_wanted:
         return AuditPlan("observer", cost)
     is_steerable = given.values.get("access.steerable", True)
+    has_strangers = given.values.get("access.admit") == "earned"
     if is_wanted is False or "audit.auditor" in given.values:
         reason = "you have turned them off"
+    elif observer.is_in_trial and not has_strangers:
+        reason = TRIAL
     elif not is_steerable:  # The owner could neither replace the auditor nor pardon anybody.
         reason = "the run cannot be steered"
     else:
         reason = observer.obstacle or _shortfall(_size(found), cost, observer)
     if not reason:
         return AuditPlan("observer", cost)
-    return AuditPlan(
-        reason=reason, is_possible=is_steerable, has_strangers=given.values.get("access.admit") == "earned"
-    )
+    return AuditPlan(reason=reason, is_possible=is_steerable, has_strangers=has_strangers)
 
 
 def usual_audits(found: Prediction, given: RunSettings) -> AuditPlan | None:

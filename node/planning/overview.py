@@ -49,10 +49,16 @@ def plan_lines(plan: Plan) -> list[str]:
     return [*_table(rows), *_cautions(plan), closing]
 
 
-def host_lines(plan: Plan) -> list[str]:
-    """Return what ``atoll host`` says of its plan. The server names the model, the needs and the audits itself."""
+def host_lines(plan: Plan, trial: str | None = None) -> list[str]:
+    """Return what ``atoll host`` says of its plan. The server names the model, the needs and the audits itself.
+
+    ``trial`` says where and for how long a run trains that stays on this machine, and so has no links to speak of.
+    """
     if not plan.found.fits:
         return plan_lines(plan)
+    if trial is not None:
+        warnings = [f"Warning: {note}." for note in report.warnings(plan.found, plan.remedy)]
+        return [*_table({"plan": f"{_budget(plan)} on {trial}"}), *plan.cautions, *warnings]
     is_assumed = plan.options.machines is None and {"gpu", "tflops"}.isdisjoint(plan.options.machine)
     cards = _cards(plan.found) + (" (assumed)" if is_assumed else "")
     rows = {"plan": f"{_budget(plan)} on {cards}: {_time(plan)}"}

@@ -22,15 +22,17 @@ class PassShape(NamedTuple):
     length: int
 
 
-def pass_lengths(context: int) -> tuple[int, ...]:
+def pass_lengths(context: int, *, is_eager_cpu: bool = False) -> tuple[int, ...]:
     """Return the lengths to which passes are trimmed: 32, 48, 64, 96 and so on, and finally the context.
 
-    They are few, because compilers, kernel libraries and allocators do some work for each new shape.
+    They are few, because compilers, kernel libraries and allocators do some work for each new shape. An uncompiled
+    pass on a CPU loses more by padding, and gets 32, 36, 40 and so on.
     """
+    per_doubling = 8 if is_eager_cpu else 2
     lengths: list[int] = []
     power = SHORTEST
     while power < context:
-        lengths += [length for length in (power, power * 3 // 2) if length < context]
+        lengths += range(power, min(2 * power, context), power // per_doubling)
         power *= 2
     return (*lengths, context)
 

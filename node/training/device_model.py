@@ -22,6 +22,7 @@ from atoll.node.models.spec import ModelSpec
 from atoll.node.sizing.choice import UNLIMITED
 from atoll.node.sizing.device import LOGITS_AT_ONCE, Fit, Settings, device_memory
 from atoll.node.sizing.device import fit as fit_settings
+from atoll.node.sizing.passes import pass_lengths
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import ResourceError
 
@@ -404,6 +405,12 @@ def may_compile(options: DeviceOptions, spec: ModelSpec, device: torch.device) -
     if options.compile is not None:
         return options.compile
     return device.type in SELF_COMPILING and can_isolate(spec.config)
+
+
+def lengths_of_passes(options: DeviceOptions, spec: ModelSpec, device: torch.device) -> tuple[int, ...]:
+    """Return the lengths to which a trainer trims its passes."""
+    is_eager_cpu = device.type == "cpu" and not may_compile(options, spec, device)
+    return pass_lengths(spec.config.context, is_eager_cpu=is_eager_cpu)
 
 
 def to_device(batch: Batch, device: torch.device, scored: NDArray[np.int64] | None = None) -> DeviceBatch:

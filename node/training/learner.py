@@ -33,7 +33,6 @@ from atoll.node.sizing.passes import (
     fixed_passes,
     grouped_passes,
     most_sequences,
-    pass_lengths,
 )
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import ResourceError
@@ -43,7 +42,7 @@ from .base_states import BaseStates
 from .device import choose_device as choose_device
 from .device import unusable_gpu as unusable_gpu
 from .device_model import MOVED_AT_ONCE as MOVED_AT_ONCE
-from .device_model import DeviceModel, may_compile
+from .device_model import DeviceModel, lengths_of_passes, may_compile
 from .device_model import is_retryable as is_retryable
 from .device_model import move_weights as move_weights
 from .fitting import fit_with_options
@@ -146,7 +145,7 @@ class Learner(DeviceModel):
         if micro_batch is None and may_compile(options, spec, device) and self._may_reach_any_size(spec, fit, device):
             self._compiled_size = max(self.micro_batch, ANY_SIZE)
         self.tokens_per_step = inner.batch * model.context
-        self.lengths = pass_lengths(model.context)
+        self.lengths = lengths_of_passes(options, spec, device)
         self._has_balancing_loss = bool(getattr(model, "router_aux_loss_coef", None))
         """That loss depends on which sequences share a pass, so they are then not grouped by length."""
         self._pace = longest(device.type, spec.total_parameters, model.context)

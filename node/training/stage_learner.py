@@ -33,13 +33,12 @@ from atoll.node.models.network import Balancing, Outputs
 from atoll.node.models.stage_network import HFStage, JoinedStages
 from atoll.node.models.staged import StagedSpec
 from atoll.node.sizing.device import Fit, Settings
-from atoll.node.sizing.passes import pass_lengths
 from atoll.protocol.base.errors import NonFinite, Overflow
 from atoll.protocol.codecs import MAX_MAGNITUDE
 from atoll.protocol.pipeline.compute import StepShape
 from atoll.protocol.pipeline.frames import IGNORED, are_norms
 
-from .device_model import DeviceModel
+from .device_model import DeviceModel, lengths_of_passes
 from .fitting import fit_with_options
 from .optim import progress_of_run
 from .options import DeviceOptions
@@ -95,7 +94,7 @@ class StageLearner(DeviceModel):
         """The input and the output of each micro-batch that awaits its backward pass."""
         self._positions: dict[int, Tensor | None] = {}
         """The positions of the tokens of each micro-batch of the step."""
-        self.lengths = pass_lengths(shape.context)
+        self.lengths = lengths_of_passes(options, spec, device)
         self._trimmed: dict[int, int] = {}
         """The length of each micro-batch of the step."""
         self._random: dict[int, tuple[Tensor, list[int], list[Tensor]]] = {}

@@ -69,6 +69,6 @@ RehearseOption = Annotated[
         "The share of ordinary conversations on which a chat model with --lora stays as it was, or 0.",
         "SHARE",
         group=MODEL,
-        default="25% for a chat model on up to 1,000 examples, and less on more",
+        default="10% for a chat model on up to 2,500 examples, and less on more",
     ),
 ]

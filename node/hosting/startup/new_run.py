@@ -41,7 +41,7 @@ def create_run(host: Host, public: Multiaddr) -> None:
     else:
         from .planned_run import plan_and_sign  # A server that resumes does not load the planner.
 
-        if not plan_and_sign(host):
+        if not plan_and_sign(host, is_trial=host.options.is_trial(public)):
             raise PlanDoesNotFit
 
     manifest = load_signed(folder.manifest)

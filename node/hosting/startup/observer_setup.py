@@ -12,6 +12,7 @@ from atoll.node.models.module_config import is_module
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.organiser.drafts.data_checks import epoch_limit, epoch_of
 from atoll.node.organiser.prompts import data_paths, read_prompt_file
+from atoll.node.planning.audits import TRIAL
 from atoll.protocol.base.errors import AtollError, NetworkError, UsageError
 from atoll.protocol.base.host_limits import available_memory
 from atoll.protocol.base.units import human_bytes
@@ -41,10 +42,11 @@ def why_no_observer(host: Host, manifest: Manifest) -> str:
     return ""
 
 
-def audit_status(host: Host, newest: Phase, no_observer: str) -> AuditStatus:
-    """Return who audits. The plan's words hold until the owner changes the run."""
-    planned = "" if newest.owners_count else host.settings.audits
-    return AuditStatus(newest.manifest, host.folder.observer_id(), no_observer, planned)
+def audit_status(host: Host, newest: Phase, no_observer: str, *, is_trial: bool = False) -> AuditStatus:
+    """Return who audits. The plan's words hold until the owner changes the run, or opens a trial to others."""
+    was_opened = TRIAL in host.settings.audits and not is_trial
+    planned = "" if newest.owners_count or was_opened else host.settings.audits
+    return AuditStatus(newest.manifest, host.folder.observer_id(), no_observer, planned, was_opened)
 
 
 def claim_repository(host: Host, manifest: Manifest, no_observer: str) -> None:

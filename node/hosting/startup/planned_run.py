@@ -29,19 +29,24 @@ from atoll.protocol.watch.page_texts import store_planned_traffic
 from .. import auditing, auto_tuning, needs
 from ..options import RunOptions, ServerOptions
 from ..time_zone import with_zone
+from ..trial_time import describe_trial
 from .context import Host
 from .next_run import with_new_id
 
 
-def plan_and_sign(host: Host) -> bool:
-    """Print the plan and sign its manifest. Return False, without a manifest, if the model does not fit the nodes."""
+def plan_and_sign(host: Host, *, is_trial: bool = False) -> bool:
+    """Print the plan and sign its manifest. Return False, without a manifest, if the model does not fit the nodes.
+
+    ``is_trial`` says that only this machine can reach the server.
+    """
     _warn_of_home_line(host.options)
     with host.command_line.showing_progress():
         options = _complete_options(host)
         _check_least_room(host, options)  # Planning reads the data, which can take long.
-        plan = plan_for_host(replace(options, observer=_observer(host, options)))
+        observer = replace(_observer(host, options), is_in_trial=is_trial)
+        plan = plan_for_host(replace(options, observer=observer))
         _keep_plan(host, options, plan)
-        lines = plan.lines(host.room.server_plan(plan.server.run)) if _is_verbose(host) else overview.host_lines(plan)
+        lines = _plan_lines(host, plan, describe_trial(plan) if is_trial else None)
         _tell(host, Notes(lines, plan.warnings, cautions=lines))
         draft = write_plan(plan)
         if draft is None:
@@ -52,6 +57,13 @@ def plan_and_sign(host: Host) -> bool:
         store_planned_traffic(host.folder.path, plan.run_traffic.describe_volunteer())
         host.settings.traffic = plan.run_traffic.describe()
     return True
+
+
+def _plan_lines(host: Host, plan: Plan, trial: str | None) -> list[str]:
+    if not _is_verbose(host):
+        return overview.host_lines(plan, trial)
+    lines = plan.lines(host.room.server_plan(plan.server.run))
+    return lines if trial is None else [*lines, f"On {trial}."]
 
 
 def _warn_of_home_line(options: ServerOptions) -> None:

@@ -98,6 +98,6 @@ def _set_up(host: Host, public: Multiaddr) -> Summary:
     server = host.room.server_plan(RunSize.from_manifest(newest.manifest))
     observer_setup.set_prompts(host, newest.manifest, no_observer)
     observer_setup.record_epoch(host, newest.manifest)
-    audits = observer_setup.audit_status(host, newest, no_observer)
+    audits = observer_setup.audit_status(host, newest, no_observer, is_trial=host.options.is_trial(public))
     traffic = host.settings.traffic
     return Summary(host.folder, manifest, public, key, host.options, no_observer, server, tuning, traffic, audits)

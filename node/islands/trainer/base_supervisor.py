@@ -9,6 +9,7 @@ supervisor waits for another program to free the memory. A child that makes no p
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import time
 from abc import ABC, abstractmethod
@@ -44,6 +45,17 @@ SLOWEST_READ = 10e6
 TOLD_FROM = 1 << 28
 """The size of a text, in bytes, from which the user is told that it is being read."""
 CLOSE_TIMEOUT = 5.0
+IDLE_SPINS = 300
+"""How often an idle thread of torch looks for work before it sleeps. With OpenMP's default of 300,000, it takes the
+core from the thread that it waits for, and two nodes on two cores train at a quarter of their speed."""
+
+
+def thread_variables(threads: int | None) -> dict[str, str]:
+    """Return the variables that set up a child's threads. None leaves their number to the child."""
+    variables = {} if threads is None else {"OMP_NUM_THREADS": str(threads)}
+    if not os.environ.keys() & {"GOMP_SPINCOUNT", "OMP_WAIT_POLICY"}:
+        variables["GOMP_SPINCOUNT"] = str(IDLE_SPINS)
+    return variables
 
 
 class BaseSupervisor(ABC):
@@ -214,7 +226,7 @@ class BaseSupervisor(ABC):
         child = self._child = await ChildProcess.start(
             "atoll.node.islands.trainer.child",
             pass_fds=(self._memory.fd, *listener),
-            env={"OMP_NUM_THREADS": str(setup.threads or 1)} if is_limited else None,
+            env=thread_variables((setup.threads or 1) if is_limited else None),
         )
         try:
             if self._ended_here is not None:  # Another rank has failed while the child was being started.

@@ -84,8 +84,10 @@ FULL = 0.9
 """From this share of real tokens on, padding is ignored. Recording it as ``data.fill`` would keep older nodes out."""
 CONTINUED_RATE = 3e-4
 """AdamW's peak rate for a built-in model that has been trained, and the highest with which it goes on to examples."""
-REHEARSAL = 0.25
-"""The share of rehearsed rows for a chat model on narrow data."""
+REHEARSAL = 0.1
+"""The highest default share of rehearsed rows. A quarter kept no more of the base, and let it learn fewer facts."""
+REHEARSED_PER_EPOCH = 250
+"""Large data gets a lower share, which gives about so many rehearsed rows in an epoch."""
 NARROW_EXAMPLES, VARIED_EXAMPLES = 1000, 10_000
 """Data counts as narrow up to the first size. From the second on, it is taken to be varied enough by itself."""
 USUAL_EXAMPLES, MAX_EXAMPLES = 8, 128
@@ -139,7 +141,7 @@ def rehearsal_share(examples: float | None) -> float:
     """Return the default ``data.rehearsal`` of a chat model, or 0 for none. 4,000 examples get 0.062."""
     if not examples or examples >= VARIED_EXAMPLES:
         return 0.0
-    return round(REHEARSAL * min(NARROW_EXAMPLES / examples, 1), 3)
+    return round(min(REHEARSAL, REHEARSED_PER_EPOCH / examples), 3)
 
 
 # --- The step and the round

@@ -34,6 +34,11 @@ def roomy_cpu_server(monkeypatch):
 
 
 @pytest.fixture
+def public(host):
+    return ["--announce", f"/dns4/run.example.org/tcp/{host.port}"]
+
+
+@pytest.fixture
 def small(tmp_path):
     return [*SMALL, "--data", text_folder(tmp_path / "text"), "--tokenizer", "bytes", "--skip-check"]
 
@@ -43,8 +48,8 @@ def planned(preset="demo", **options):
 
 
 @pytest.mark.slow
-def test_the_observer_audits_a_small_run_and_keeps_its_identity_without_its_folder(host, small):
-    said = host(*small).out
+def test_the_observer_audits_a_small_run_and_keeps_its_identity_without_its_folder(host, small, public):
+    said = host(*small, *public).out
     audit = Manifest.load("server/run.toml").audit
     assert audit.remove
     assert "Audits: by the server " in said
@@ -61,13 +66,28 @@ def test_the_observer_audits_a_small_run_and_keeps_its_identity_without_its_fold
 
 
 @pytest.mark.slow
+def test_a_trial_has_no_audits_until_its_organiser_opens_it(host, small, public):
+    assert "Audits: none, because only this machine can join." in host(*small).out
+    assert not Manifest.load("server/run.toml").audit.auditor
+    opened = host(*public).out
+    assert "only this machine" not in opened
+    assert f"--auditor {HostFolder(Path('server').absolute()).observer_id()}" in opened
+
+
+@pytest.mark.parametrize(("options", "is_wanted"), [({}, True), ({"admit": "earned"}, None)])
+def test_a_trial_is_audited_on_request_or_to_try_earned_seats(options, is_wanted):
+    plan = planned(**options)
+    assert plan_audits(plan.found, plan.options.given, Observer(is_in_trial=True), is_wanted).auditor == "observer"
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "reason"), [("--no-observer", "--no-observer was given"), ("--set access.admit=list", "does not list")]
 )
-def test_a_run_without_an_auditor_says_why_and_still_has_the_permission(host, small, words, reason):
+def test_a_run_without_an_auditor_says_why_and_still_has_the_permission(host, small, public, words, reason):
     Path("server").mkdir()
     listed = [f"--set=access.peers={HostFolder(Path('server')).peer_id()},{PEER}"] if "list" in words else []
-    said = host(*small, *words.split(), *listed).out
+    said = host(*small, *public, *words.split(), *listed).out
     audit = Manifest.load("server/run.toml").audit
     assert (audit.auditor, audit.remove) == ("", True)
     assert reason in said

@@ -65,7 +65,7 @@ def make(files, monkeypatch, capsys):
 
 @pytest.mark.parametrize(
     ("examples", "epochs", "share"),
-    [(10, 10, 0.25), (114, 10, 0.25), (200, 6, 0.25), (1000, 3, 0.25), (5000, 3, 0.05), (10_000, 3, 0)],
+    [(10, 10, 0.1), (114, 10, 0.1), (200, 6, 0.1), (2500, 3, 0.1), (5000, 3, 0.05), (10_000, 3, 0)],
 )
 def test_the_epochs_and_the_share_follow_the_size(examples, epochs, share):
     assert (scaling.tuning_epochs(examples), scaling.rehearsal_share(examples)) == (epochs, share)
@@ -87,8 +87,8 @@ def test_any_other_share_is_refused(text):
 @pytest.mark.parametrize("command", ["manifest new", "plan"])
 def test_a_chat_model_rehearses_for_ten_epochs(make, command):
     tables, said = make(f"{command} {LORA}")
-    assert (tables["data"]["rehearsal"], tables["protocol"]) == (0.25, 10)
-    assert said.count("rehearsal: 25%") == 1
+    assert (tables["data"]["rehearsal"], tables["protocol"]) == (0.1, 10)
+    assert said.count("rehearsal: 10%") == 1
     assert "memorises" not in said
     manifest = read_draft("run.toml", digest=False)
     epoch = epoch_of(manifest).tokens
@@ -100,7 +100,7 @@ def test_a_chat_model_rehearses_for_ten_epochs(make, command):
 @pytest.mark.slow
 def test_a_swarm_rehearses(make):
     options = SwarmOptions(nodes=2, model=ModelChoice(model="chat", lora=2), data=("chats",))
-    assert template(options).data["rehearsal"] == 0.25
+    assert template(options).data["rehearsal"] == 0.1
 
 
 @pytest.mark.slow
@@ -202,7 +202,7 @@ def test_a_live_run_keeps_its_share_unless_new_data_brings_another(make):
     make(f"manifest new {LORA}")
     manifest = read_draft("run.toml")
     for values in ({"data.path": ["other"]}, {"round.inner_steps": 5}):
-        assert revise(manifest, values).data["rehearsal"] == 0.25
+        assert revise(manifest, values).data["rehearsal"] == 0.1
     assert "rehearsal" not in revise(manifest, {"data.path": ["other"], "data.rehearsal": 0.0}).data
     with pytest.raises(UsageError, match=r"data\.rehearsal can change only together with --data"):
         revise(manifest, {"data.rehearsal": 0.1})

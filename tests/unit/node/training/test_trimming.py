@@ -84,11 +84,15 @@ def test_passes_fill_their_memory_and_end_early_only_where_that_pays(lengths, pa
     assert grouped_passes(lengths, 2, 1024, pass_tokens) == expected
 
 
-def test_no_length_loses_a_prediction():
+@pytest.mark.parametrize(
+    ("is_eager_cpu", "expected"),
+    [(False, {32, 48, 64, 96, 100}), (True, {*range(32, 64, 4), 64, 72, 80, 88, 96, 100})],
+)
+def test_no_length_loses_a_prediction(is_eager_cpu, expected):
     chats = ChatSamples([[length] for length in range(102)], 100).all
     for batch in (chats, Batch(*chats)):
-        lengths = trimmed_lengths(batch, pass_lengths(100))
-        assert set(lengths) == {32, 48, 64, 96, 100}
+        lengths = trimmed_lengths(batch, pass_lengths(100, is_eager_cpu=is_eager_cpu))
+        assert set(lengths) == expected
         for row, length in enumerate(lengths):
             part = trim(batch.rows([row]), length)
             assert part.batch.mask.ravel()[part.scored].sum() == batch.mask[row].sum()
@@ -111,7 +115,7 @@ def test_the_built_in_model_has_the_gradients_of_the_padded_batch(batch, logits_
     learner.model.logits_at_once = logits_at_once
     shapes = shapes_of(learner.model.blocks[0])
     assert_step_equals(learner, batch, loss, learner.model.named)
-    assert shapes == [(1, 96), (3, 32)]
+    assert shapes == [(1, 72), (3, 32)]
 
 
 def test_a_batch_of_only_padding_has_no_gradient():
@@ -137,7 +141,7 @@ def test_training_and_validation_agree_with_transformers_on_each_chat_alone(tmp_
         passes = shapes_of(blocks_of(learner.model)[0])
         logits = shapes_of(learner.model.model.get_output_embeddings())
         assert_step_equals(learner, samples.all, loss, dict(model.named_parameters()))
-    assert passes == [(1, 96), (3, 32)]
+    assert passes == [(1, 72), (3, 32)]
     assert sum(map(math.prod, logits)) < samples.all.mask.sum() + 2 * 16
 
     evaluator = Evaluator(config, DataConfig(), samples=samples)
@@ -155,7 +159,7 @@ def test_the_balancing_loss_is_that_of_transformers_on_the_padded_batch(tmp_path
     learner = make(pinned(tmp_path, context=CONTEXT, router_aux_loss_coef=0.5), micro_batch=4)
     passes = shapes_of(blocks_of(learner.model)[0])
     assert_step_equals(learner, SINGLE.all, output.loss, dict(model.named_parameters()))
-    assert passes == [(4, 96)]
+    assert passes == [(4, 72)]
 
 
 @pytest.mark.slow
@@ -173,5 +177,5 @@ def test_stages_trim_their_passes_even_beside_one_that_does_not(tmp_path, family
             lane.stages[index].lengths = (CONTEXT,)
         passes = shapes_of(blocks_of(lane.stages[1].model)[1])
         results.append([(lane.step([0, 1, 2, 3], step), lane.norm) for step in range(2)])
-    assert set(passes) == {(2, 96), (2, 32)}
+    assert set(passes) == {(2, 72), (2, 32)}
     np.testing.assert_allclose(results[1:], [results[0]] * 2, rtol=1e-4)

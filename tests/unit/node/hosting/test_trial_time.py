@@ -1,0 +1,53 @@
+"""The time that ``atoll host`` predicts for a run whose nodes share its machine."""
+
+import pytest
+import torch
+
+from atoll.node.hosting import trial_time
+from atoll.node.planning import overview
+from atoll.node.planning.machines import GPUS
+from atoll.node.planning.planner import PlanOptions, plan_for_host
+
+FIXED = {"batch": 8, "inner_steps": 40, "codec": "int8", "fragments": 1, "overlap": 0, "optimizer": "adamw"}
+
+
+def planned(**options):
+    return plan_for_host(PlanOptions.read({"preset": "10m", "tokens": 20_000_000, "nodes": 2, **FIXED, **options}))
+
+
+@pytest.fixture
+def slow_cpu(monkeypatch):
+    monkeypatch.setattr(trial_time, "cpu_speed", lambda *_: 1e11)
+    monkeypatch.setattr(trial_time, "device_here", lambda _: GPUS["cpu"])
+
+
+@pytest.mark.parametrize("device", ["cpu", "rtx3060"])
+def test_more_nodes_on_one_device_finish_no_sooner(slow_cpu, device):
+    two, eight = (trial_time._on_one_device(planned(nodes=nodes).found, GPUS[device]).finish for nodes in (2, 8))
+    assert eight == pytest.approx(two, rel=0.1)
+
+
+def test_the_time_follows_from_the_measured_speed(slow_cpu):
+    found = planned().found
+    seconds = 6 * found.job.shape.trained * found.job.tokens / (trial_time.CPU_EFFICIENCY * 1e11)
+    assert trial_time._on_one_device(found, GPUS["cpu"]).finish == pytest.approx(seconds, rel=0.2)
+
+
+@pytest.mark.parametrize("options", [{}, {"gpu": "cpu"}])
+def test_a_trial_states_its_own_time_and_no_traffic(slow_cpu, options):
+    plan = planned(**options)
+    said = " ".join(" ".join(overview.host_lines(plan, trial_time.describe_trial(plan))).split())
+    assert "on this machine's CPU, which the nodes share: about " in said
+    assert "traffic" not in said
+
+
+@pytest.mark.parametrize("options", [{"gpu": "rtx3060"}, {"tflops": 3.0}, {"step_time": "2s"}, {"preset": "demo"}])
+def test_described_machines_and_tiny_models_keep_their_plan(slow_cpu, options):
+    assert trial_time.describe_trial(planned(**options)) is None
+
+
+def test_timing_the_cpu_leaves_its_threads_as_they_were(monkeypatch):
+    monkeypatch.setattr(trial_time, "TIMED_SECONDS", 0.05)
+    threads = torch.get_num_threads()
+    assert 1e6 < trial_time.cpu_speed(64, 64, 10**6) < 1e15
+    assert torch.get_num_threads() == threads
