@@ -205,7 +205,7 @@ def test_a_live_run_keeps_its_share_unless_new_data_brings_another(make):
         assert revise(manifest, values).data["rehearsal"] == 0.1
     assert "rehearsal" not in revise(manifest, {"data.path": ["other"], "data.rehearsal": 0.0}).data
     with pytest.raises(UsageError, match=r"data\.rehearsal can change only together with --data"):
-        revise(manifest, {"data.rehearsal": 0.1})
+        revise(manifest, {"data.rehearsal": 0.25})
 
 
 @pytest.mark.parametrize(
