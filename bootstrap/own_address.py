@@ -75,7 +75,7 @@ class OwnAddress:
         def on_move(old: str, new: str) -> None:
             warn(
                 f"this machine's local address has changed from {old} to {new}; if --listen, --http or the command of "
-                "a node at home names the old one, restart with the new one. Reserve an address for this machine in "
+                "a node at home has the old one, restart with the new one. Reserve an address for this machine in "
                 "the router's settings to avoid that"
             )
 

@@ -17,7 +17,7 @@ from atoll.protocol.membership.waiting_line import network_of
 ENOUGH_VISITORS = 3
 """The peers that must be connected at once for a warning. One node that reconnects often is no reason for one."""
 _WITH_PORT = re.compile(r"\[(?P<ip6>[^\]]*)\](?::[0-9]+)?|(?P<ip4>[0-9.]+):[0-9]+")
-_HARM = "Strangers then share their turns and penalties in the line for seats, and their ports cannot be tested"
+_HARM = "Strangers then share their turns and penalties in the waiting line, and their ports cannot be tested"
 
 
 @dataclass(frozen=True)

@@ -117,7 +117,7 @@ def _audit_changes(key: str, before: Any, after: Any) -> list[str]:
     if key == "audit.auditor":
         return [f"…{after[-6:]} audits" if after else "nobody audits"]
     if key == "audit.remove":
-        return [f"members that fail their audits are {'removed' if after else 'only named'}"]
+        return [f"members that fail their audits are {'removed' if after else 'only flagged'}"]
     added = [entry for entry in after or () if entry not in (before or ())]
     return [f"pardoned …{entry.partition('@')[0][-6:]}" for entry in added]
 

@@ -20,7 +20,7 @@ async def watch_other_servers(server: Server) -> None:
     """Raise :class:`WrongRun` if one of them serves another run. One that is down may return, so only warn."""
     for reason in (await server.transport.first_answers(server.run.servers, 0.0)).values():
         if OTHER_RUN in reason:
-            raise WrongRun(f"--peer {reason.rpartition('. ')[0]}; name only bootstrap peers of this run")
+            raise WrongRun(f"--peer {reason.rpartition('. ')[0]}; specify only bootstrap peers of this run")
         server.warn(f"--peer {reason}. It stays in the address, and is tried again")
     server.keep(_report_lost(server))
 

@@ -306,7 +306,7 @@ def _auditor(facts: Facts) -> Judgement:
     if audits is None or not is_training(view):
         return UNKNOWN
     if is_auditor_silent(view, facts.now):
-        problem = "has not reported since it was named."
+        problem = "has not reported since it was appointed."
         if audits.active_at is not None:
             problem = f"has been silent for {format_duration(facts.now - audits.active_at)}."
         remedy = "Start it"
@@ -318,7 +318,7 @@ def _auditor(facts: Facts) -> Judgement:
     text = f"{_who(facts, audits.auditor)} is the auditor, and {problem} Nobody checks the members' work. {remedy}"
     if not view.run.is_steerable:
         return Finding(f"{text}.")
-    return Finding(f"{text}, or name another.", NAME_AUDITOR)
+    return Finding(f"{text}, or appoint another.", NAME_AUDITOR)
 
 
 def _locked_out(facts: Facts) -> Judgement:
@@ -327,12 +327,12 @@ def _locked_out(facts: Facts) -> Judgement:
         return None
     if not is_running(facts.view):  # An auditor reports only while the run goes on.
         return None if is_over(facts.view) else UNKNOWN
-    sentences = ["No auditor is working, so strangers get only the seats that the quorum needs."]
+    sentences = ["No auditor is working, so only as many strangers are admitted as the quorum needs."]
     if not seats.is_protected:
         sentences.append("The run is unprotected, because it depends on strangers whose work nobody checks.")
     if seats.waiting:
         sentences.append(f"The line holds {several(seats.waiting, 'node')}.")
-    return Finding(" ".join([*sentences, "Start the auditor, or name another."]), NAME_AUDITOR)
+    return Finding(" ".join([*sentences, "Start the auditor, or appoint another."]), NAME_AUDITOR)
 
 
 def _suspects(facts: Facts) -> Judgement:

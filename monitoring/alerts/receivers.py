@@ -96,7 +96,7 @@ class Receiver:
                 service = self._apprise.instantiate(url, asset) or _webhook(url, asset)
         if service is None:
             raise UsageError(
-                f"URL {number} of --notify is incomplete, or names no service that Apprise knows; {_EXAMPLES}"
+                f"URL {number} of --notify is incomplete, or specifies no service that Apprise knows; {_EXAMPLES}"
             )
         _adjust(service, url)
         self._apprise.add(service)

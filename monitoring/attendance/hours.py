@@ -207,7 +207,7 @@ def _zone_of(name: str) -> tzinfo:
     for known in zoneinfo.available_timezones():
         if known.lower() == name.lower():
             return zoneinfo.ZoneInfo(known)
-    raise UsageError(f"{name[:40]!r} is not a time zone; name one such as Europe/Berlin or UTC+2")
+    raise UsageError(f"{name[:40]!r} is not a time zone; specify one such as Europe/Berlin or UTC+2")
 
 
 def _unreadable(word: str) -> UsageError:

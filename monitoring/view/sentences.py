@@ -131,7 +131,7 @@ def describe_audits(audits: Audits, names: Mapping[str, str], now: float, *, is_
     if audits.obstacle:
         return f"Nobody audits this run, because it has {PLAIN_OBSTACLES.get(audits.obstacle, audits.obstacle)}."
     if not audits.auditor:
-        return f"Nobody audits this run. The organiser can name an auditor with `{NAME_AUDITOR}`."
+        return f"Nobody audits this run. The organiser can appoint an auditor with `{NAME_AUDITOR}`."
     short_id = f"…{audits.auditor[-6:]}"
     name = names.get(audits.auditor)
     subject = f"The auditor is {name} ({short_id})." if name else f"The auditor is {short_id}."

@@ -50,7 +50,7 @@ def check_base(tensors: ModuleTensors, inventory: Inventory) -> None:
         raise ConfigError(
             f"the frozen weights differ from the organiser's: {name[:200]} {difference} here. The run does not share "
             "them, so load the same base model in the same revision as the organiser's script does. If it starts from "
-            "random values, seed them, or name it in atoll.create_run(local=[...]) if nothing uses it"
+            "random values, seed them, or specify it in atoll.create_run(local=[...]) if nothing uses it"
         )
 
 
@@ -150,9 +150,9 @@ _FIXED = "a run's tensors are fixed, so change the model before atoll.create_run
 _NOT_AVERAGED = "the run does not average it, so peers will end with different models"
 _REPLACED = f"{{}} has been replaced, and the jump to its new values is averaged into every peer's model; {_FIXED}"
 _ADDED = f"{{}} has been added to the model, but {_NOT_AVERAGED}; add it before atoll.create_run() and atoll.join()"
-_UNFROZEN = f"{{}} has been unfrozen, but {_NOT_AVERAGED}; name it in atoll.create_run(trained=[...])"
+_UNFROZEN = f"{{}} has been unfrozen, but {_NOT_AVERAGED}; specify it in atoll.create_run(trained=[...])"
 _CHANGED = (
-    f"{{}} is changing, but {_NOT_AVERAGED}, and joining again resets it; name it in "
+    f"{{}} is changing, but {_NOT_AVERAGED}, and joining again resets it; specify it in "
     "atoll.create_run(averaged=[...]) or, to keep it on each peer, in local=[...]"
 )
 

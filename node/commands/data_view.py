@@ -85,7 +85,7 @@ def print_view(found: dict[str, Any], *, is_mixture: bool = False) -> None:
         typer.echo(f"\none epoch: {sequences}\nin a budget: {epoch}")
     typer.echo(f"unknown tokens: {found['unknown_share']:.1%}")
     if found["trained_tokens"] is None:
-        typer.echo("the examples of this Hub data set are not counted; name one of its files to see their numbers")
+        typer.echo("the examples of this Hub data set are not counted; specify one of its files to see their numbers")
         return
     typer.echo(f"tokens: {about}{found['tokens']:,}, of which {found['trained_tokens']:,} are trained")
     typer.echo(f"padding: {found['padding']:.1%}")

@@ -120,7 +120,7 @@ def export(
     if push_to_hub is not None:
         check_upload(push_to_hub)
     elif output is None:
-        raise UsageError("name the folder to write with --output DIR, or a repository with --push-to-hub NAME")
+        raise UsageError("specify the folder to write with --output DIR, or a repository with --push-to-hub NAME")
     else:
         warn_unused(ctx, "without --push-to-hub", "private")
     terms = own_terms(license) if license else None
@@ -194,7 +194,7 @@ def _check_base(model: Any, inventory: Inventory) -> None:
         check_base(ModuleTensors(model), inventory)
     except ConfigError:
         raise ConfigError(
-            "the base model has other weights than the organiser's; name it with --base NAME|DIR"
+            "the base model has other weights than the organiser's; specify it with --base NAME|DIR"
         ) from None
 
 

@@ -180,12 +180,12 @@ def _local_data(found: Checkpoint, paths: list[str] | None, val_paths: list[str]
             update={"path": join_paths(absolute(paths)), "val_path": join_paths(absolute(val_paths))}
         )
     if data.source == "private" or data.files is None:
-        raise UsageError("--held-out needs data, and each node of this run has its own; name yours with --data")
+        raise UsageError("--held-out needs data, and each node of this run has its own; specify yours with --data")
     if val_paths:
         data = data.model_copy(update={"val_path": join_paths(absolute(val_paths))})
     if missing := [str(path) for path in local_paths(data.path, data.val_path) if not os.path.exists(path)]:
         raise UsageError(
-            f"--held-out needs the run's data, and there is no {printable(missing[0])} here; name your copy with --data"
+            f"--held-out needs the run's data, and there is no {printable(missing[0])} here; give your copy with --data"
         )
     return data
 

@@ -272,7 +272,7 @@ def plan(
     """Predict whether a run will work and how long it will take, and choose its settings.
 
     The plan has the inner steps, fragments, overlap, codec and stages that reach 95 % utilisation at the least cost in
-    learning, or else names the bottleneck. Among settings of practically equal loss it takes the fewest bytes, and it
+    learning, or else reports the bottleneck. Among settings of practically equal loss it takes the fewest bytes, and it
     keeps the budgets for a month's traffic. The exit code is 7 if the model does not fit the machines.
 
     It is the plan that `atoll host` makes from the same options: the nodes are behind NAT, and the server relays and

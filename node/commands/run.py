@@ -227,7 +227,7 @@ def tune(
 ) -> int:
     """Measure a run, and propose the settings with which it learns fastest.
 
-    It may change the codec, the overlap, the length of the rounds and the number of seats, and it names what only the
+    It may change the codec, the overlap, the length of the rounds and the number of seats, and it reports what only the
     server can fix. If nothing is worth changing, or the run has too few rounds to be measured, it says so and exits
     with code 0, so it can run every hour.
 
@@ -297,7 +297,7 @@ def audit(
     off: Annotated[bool, option("--off", "Let nobody audit.")] = False,
     remove: Annotated[
         bool | None,
-        option("--remove/--no-remove", "Remove members that keep failing, or only name them.", default="unchanged"),
+        option("--remove/--no-remove", "Remove members that keep failing, or only flag them.", default="unchanged"),
     ] = None,
     yes: YesOption = False,
     dry_run: DryRunOption = False,
@@ -307,7 +307,7 @@ def audit(
 ) -> int:
     """Show or change who checks that the members train, and whether those that fail are removed.
 
-    The auditor looks for a few of each member's samples in its update. It can name any member, so choose a machine
+    The auditor looks for a few of each member's samples in its update. It can flag any member, so choose a machine
     that you trust. --off and --no-remove do not need the server's help. Without an option, the command shows the
     state, which needs no key in an open run.
 
@@ -354,7 +354,7 @@ def extend(
 ) -> int:
     """Make a run longer, also after its end.
 
-    The learning rate continues from its current value, and decays until the new end. The preview names the tickets
+    The learning rate continues from its current value, and decays until the new end. The preview reports the tickets
     and the server's permission that would expire before then.
 
     Examples:
@@ -493,7 +493,7 @@ def ban(
 ) -> int:
     """Remove peers from a run, with or without tickets. Their nodes exit with code 4.
 
-    Their past work stays in the model until you rewind, and the command names the step for that. A ban outlasts
+    Their past work stays in the model until you rewind, and the command reports the step for that. A ban outlasts
     rewinds and other changes. It applies to an identity: whoever can join an open run, or use an invitation again, can
     return under a new one.
 

@@ -87,7 +87,7 @@ def issue(
         option("--speed", "Give up to N times the median node's weight. Only for nodes that you trust.", min=1),
     ] = 1,
     public: Annotated[
-        bool, option("--public", "Make the invitation that the page publishes where strangers earn their seats.")
+        bool, option("--public", "Make the invitation that the page publishes where strangers earn admission.")
     ] = False,
 ) -> int:
     """Issue a ticket, and print the invitation with which a volunteer joins.

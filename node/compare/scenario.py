@@ -99,7 +99,7 @@ class Scenario(BaseModel):
     def _consistent(self) -> Self:
         problems = []
         if self.speeds and len(self.speeds) != self.peers:
-            problems.append(f"speeds names {len(self.speeds)} peers, but peers = {self.peers}")
+            problems.append(f"speeds specifies {len(self.speeds)} peers, but peers = {self.peers}")
         for death in self.deaths:
             if not 0 <= death.peer < self.peers:
                 problems.append(f"deaths: there is no peer {death.peer}; expected 0 to {self.peers - 1}")

@@ -132,7 +132,7 @@ def _row(
     ):
         raise ConfigError(f"{where}: margin: expected a percentage (0 for better than the reference), found {margin!r}")
     if margin is not None and not against:
-        raise ConfigError(f"{where}: margin = {margin:g} needs a reference row; name one with against")
+        raise ConfigError(f"{where}: margin = {margin:g} needs a reference row; specify one with against")
     scenario = {**defaults, **_typed(study.get("scenario", {}), dict, "scenario")}
     scenario |= _typed(table.get("scenario", {}), dict, f"{where}: scenario")
     if scenario.get("method") == "data-parallel":
@@ -260,7 +260,7 @@ def with_measures(rows: Sequence[Row], link: Link, wanted: Collection[str]) -> t
         budget = row.scenario.budget
         where = f'row {row.name!r}: scenario.budget = "{budget}"'
         if budget == "wall" and row.against is None:
-            raise ConfigError(f"{where} needs a reference row; name one with against")
+            raise ConfigError(f"{where} needs a reference row; specify one with against")
         if budget == "tokens" and (row.tokens is not None or row.name in asking):
             return row
         if row.against is None:

@@ -46,7 +46,7 @@ class Location(NamedTuple):
     def parse(cls, text: str) -> Location:
         match = re.fullmatch(r"hf://(?:datasets/)?([^/@]+(?:/[^/@]+)?)(?:@([^/]+))?(?:/(.*))?", text)
         if match is None or not re.fullmatch(REPOSITORY, match[1]):
-            raise DataError(f"{printable(text)} does not name a Hub data set; write hf://OWNER/NAME")
+            raise DataError(f"{printable(text)} does not specify a Hub data set; write hf://OWNER/NAME")
         return cls(match[1], match[2], (match[3] or "").strip("/"))
 
     def holds(self, name: str) -> bool:

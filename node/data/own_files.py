@@ -157,7 +157,7 @@ def _skip_secrets(selection: Selection, config: DataConfig) -> None:
     if left_out := [f"{file.name} ({reasons[file.name]})" for file in secrets if not file.is_named]:
         selection.warnings.append(f"left out {several(len(left_out), 'file')} with secrets: {listing(left_out)}")
     if used := [f"{file.name} ({reasons[file.name]})" for file in secrets if file.is_named]:
-        selection.warnings.append(f"you have named a secret as data: {listing(used)}; {_exposure(config)}")
+        selection.warnings.append(f"you have specified a secret as data: {listing(used)}; {_exposure(config)}")
 
 
 def _empty_unused_columns(selection: Selection, config: DataConfig) -> None:

@@ -38,9 +38,9 @@ _NO_SPLIT = "in no split"
 _WITH_SCRIPTS = "add --set data.scripts=true, which needs protocol 7"
 _WAYS_TO_INCLUDE = {
     _SCRIPT: _WITH_SCRIPTS,
-    _HUB_SCRIPT: f"download the data set and name its folder, or for source code {_WITH_SCRIPTS}",
+    _HUB_SCRIPT: f"download the data set and specify its folder, or for source code {_WITH_SCRIPTS}",
     _ARCHIVE: "unpack them",
-    _NO_SPLIT: "name them with --data",
+    _NO_SPLIT: "specify them with --data",
     "binary": "convert them to text",
     NO_COLUMN: "name their column with --text-field",
 }
@@ -147,7 +147,7 @@ def select(
     if len(candidates) > MAX_FILES:
         raise DataError(
             f"{where} has {len(candidates):,} files, and at most {MAX_FILES:,} are supported; combine them into JSON "
-            "Lines files, or name a subfolder"
+            "Lines files, or specify a subfolder"
         )
     result = Selection(list(candidates), found={file.name: file for file in candidates})
     skip = result.skip
@@ -226,7 +226,9 @@ def _way_out(selection: Selection, config: DataConfig) -> str:
         except DataError:
             continue
         else:
-            return f"; name a file itself with --data to use it, such as {printable(str(file.found_at or file.name))}"
+            return (
+                f"; specify a file itself with --data to use it, such as {printable(str(file.found_at or file.name))}"
+            )
     if "binary" in selection.skipped.values():
         return fault or "; save documents as .docx, .pdf or .txt, and tables as .xlsx or .csv"
     return fault
@@ -337,7 +339,7 @@ def check_all_used(
         is_expected |= NOT_CONVERSATIONS in reasons.values() and not is_validation
         if own and len(reasons) == len(own) and not is_expected:
             files = Selection(skipped=reasons, found={file.name: file for file in candidates if file.name in reasons})
-            way_out = _way_out(files, config or DataConfig(source="files")).replace("; name", ", or name", 1)
+            way_out = _way_out(files, config or DataConfig(source="files")).replace("; specify", ", or specify", 1)
             cause = printable(f"{own[0]}: {reasons[own[0]]}")
             raise DataError(f"no file of {given} would be used ({cause}); leave it out{way_out}")
 
@@ -355,7 +357,7 @@ def assign_splits(files: Sequence[Candidate], card: object = None, notes: list[s
             continue
         if len(configs) > 1:
             names = printable(", ".join(config.name for config in configs), 120)
-            notes.append(f"the card has no default among {names}, so all are used; to choose one, name its folder")
+            notes.append(f"the card has no default among {names}, so all are used; to choose one, specify its folder")
         uses: dict[str, set[Split]] = {}
         for config in configs:
             for name, split in _uses(config, undecided):

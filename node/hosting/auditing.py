@@ -75,7 +75,7 @@ class AuditStatus:
         if manifest.audit_obstacle:
             return f"none, because {cannot_be_audited(manifest.audit_obstacle)}"
         if not manifest.access.steerable:
-            return "none, because the run names no auditor and cannot be steered"
+            return "none, because the run appoints no auditor and cannot be steered"
         if manifest.protocol < AUDIT_PROTOCOL:
             return f"none, because {cannot_be_audited(f'protocol {manifest.protocol}')}"
         return f"none; {NAME_A_NODE}"
@@ -93,7 +93,7 @@ class AuditStatus:
         command = f"atoll run audit {address} --key {key}"
         is_possible = manifest.protocol >= AUDIT_PROTOCOL and not manifest.audit_obstacle
         if manifest.removes_failed and manifest.access.admit != "earned":
-            blocks.append(["Members that keep failing are removed. To only name them:", f"{command} --no-remove"])
+            blocks.append(["Members that keep failing are removed. To only flag them:", f"{command} --no-remove"])
         elif is_possible and not (manifest.audit.auditor or self.no_observer):
             blocks.append(["To let this server audit:", f"{command} --auditor {self.observer}"])
         return blocks

@@ -265,8 +265,9 @@ class ServerOptions(BootstrapOptions, ObserverOptions):
         return "://" in (self.public_name or "")
 
     def is_trial(self, public: Multiaddr) -> bool:
-        """Return whether only this machine can join a server with this address, as when its organiser tries a run."""
-        return public.loopback and not (self.has_tunnel or self.upnp or self.announce)
+        """Return whether a server with this address is meant only for this machine, where its organiser tries a run."""
+        is_local = public.loopback or public.name.lower() == "localhost"
+        return is_local and not (self.has_tunnel or self.upnp or self.announce)
 
     @property
     def is_named_by_router(self) -> bool:

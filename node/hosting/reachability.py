@@ -90,7 +90,7 @@ async def check_public(public: Multiaddr, listen: Sequence[Multiaddr], page_port
     if any(map(is_own, hosts)):
         raise NetworkError(
             f"TCP port {public.port} of {public.name} is closed; open it in this machine's firewall, for example with "
-            f"`ufw allow {public.port}/tcp`, and check that --listen names it"
+            f"`ufw allow {public.port}/tcp`, and check that --listen specifies it"
         )
     at = "" if hosts == [public.name] else f" ({', '.join(hosts[:3])})"
     raise NetworkError(

@@ -219,7 +219,7 @@ class Summary:
             run = shlex.quote(f"@{self.folder.path / 'address'}") if is_run_here else address
             what = "To make an invitation:"
             if self.manifest.access.admit == "earned":
-                what = "Strangers wait for a seat. To invite your own nodes and your friends, who are trusted at once:"
+                what = "Strangers wait in line. To invite your own nodes and your friends, who are trusted at once:"
             blocks.append([what, f"atoll ticket issue {run} --key {self._key}"])
         if fields["sign"]:
             blocks.append(["For the run to use this server, the owner signs:", fields["sign"]])

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import math
+import statistics
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 from atoll.node.organiser.drafts.scaling import SMALL
 from atoll.node.planning.machines import GPUS, Gpu
 from atoll.node.planning.planner import Plan
 from atoll.node.planning.prediction import Prediction, predict
-from atoll.node.planning.units import duration
+from atoll.node.planning.overview import Trial
 from atoll.node.sizing.step_time import computed_tokens
+from atoll.protocol.base.host_limits import available_memory, pool_threads
 
 from .auditing import device_here
 
@@ -22,60 +25,74 @@ It is that of ``python -m bench.finetune facts`` on two cores.
 """
 LOOPBACK_RATE = 1e9
 """The bytes per second between two nodes of one machine."""
+FEWEST_NODES = 2
 MAX_SIDE = 2048
 TIMED_SECONDS = 0.5
 
 
-def describe_trial(plan: Plan) -> str | None:
-    """Return where and for how long a trial trains, as in "this machine's CPU, …: about 6 min". This takes seconds.
+def predict_trial(plan: Plan) -> Trial | None:
+    """Return the course of a run whose nodes share this machine. This takes seconds.
 
-    It is None if the organiser has described other machines. It is also None for a tiny model, whose time is mostly
-    Python's, and for one that this machine cannot hold.
+    It is None if the organiser has described other machines, or has given a deadline, which the run then meets. It is
+    also None for a tiny model, whose time is mostly Python's.
     """
     found, given = plan.found, plan.options.machine
-    is_cpu_named = str(given.get("gpu", "")).lower() == "cpu"
-    names_gpu = "gpu" in given and not is_cpu_named
+    is_cpu_chosen = str(given.get("gpu", "")).lower() == "cpu"
+    has_own_gpu = "gpu" in given and not is_cpu_chosen
     has_own_speed = plan.options.machines is not None or "tflops" in given or found.job.step_time is not None
-    if names_gpu or has_own_speed or not found.fits or found.job.shape.total <= SMALL:
+    if has_own_gpu or has_own_speed or plan.options.deadline or not found.fits or found.job.shape.total <= SMALL:
         return None
-    device = GPUS["cpu"] if is_cpu_named else device_here("auto")
-    trial = _on_one_device(found, device)
-    if not trial.fits or math.isinf(trial.finish):
-        return None
-    name = "CPU" if device.name == "cpu" else "GPU"
-    return f"this machine's {name}, which the nodes share: about {duration(trial.finish + trial.job.startup)}"
+    device = GPUS["cpu"] if is_cpu_chosen else device_here("auto")
+    return Trial(_on_one_device(found, device), "CPU" if device.name == "cpu" else "GPU")
 
 
 def _on_one_device(found: Prediction, device: Gpu) -> Prediction:
-    """Return the prediction for the same settings, with nodes that each get an equal part of one device's speed."""
+    """Return the prediction for the same settings, with nodes that each get an equal part of one device's speed.
+
+    The organiser may start fewer nodes than are planned, so the memory is divided only among the fewest that train.
+    """
     job = replace(found.job, rtt=0.0, relay=math.inf, helper=0.0, mtbf=math.inf)
+    ram = available_memory()
     if device.name == "cpu":
         shape = job.shape
-        tokens = found.settings.batch * computed_tokens(shape) * found.replicas
-        device = replace(device, tflops=cpu_speed(tokens, shape.width, shape.ffn) / 1e12)
+        speed = cpu_speed(found.settings.batch * computed_tokens(shape), shape.width, shape.ffn)
+        device = replace(device, tflops=speed / 1e12, gigabytes=ram / 2**30)
         job = replace(job, mfu=CPU_EFFICIENCY, is_mfu_fixed=True)
-    share = replace(device, tflops=device.tflops / job.gpus, bandwidth=device.bandwidth / job.gpus)
-    link = {"up": LOOPBACK_RATE, "down": LOOPBACK_RATE, "is_behind_nat": False}
-    machines = tuple(replace(machine, gpu=share, **link) for machine in job.machines)  # type: ignore[arg-type]
+    share = replace(
+        device,
+        tflops=device.tflops / job.gpus,
+        bandwidth=device.bandwidth / job.gpus,
+        gigabytes=device.gigabytes / FEWEST_NODES,
+    )
+    machines = tuple(
+        replace(kind, gpu=share, ram=ram // FEWEST_NODES, up=LOOPBACK_RATE, down=LOOPBACK_RATE, is_behind_nat=False)
+        for kind in job.machines
+    )
     return predict(replace(job, machines=machines), found.settings)
 
 
 def cpu_speed(tokens: int, width: int, ffn: int) -> float:
-    """Return the operations per second of all cores in the passes through a linear layer of this size."""
-    import torch
+    """Return the operations per second of all cores in the passes through a linear layer of this size.
 
-    from atoll.protocol.base.host_limits import pool_threads
+    Each core multiplies by itself, because torch's own threads would spin for each other on a busy machine.
+    """
+    import torch
 
     tokens, width, ffn = (min(side, MAX_SIDE) for side in (tokens, width, ffn))
     inputs, weights = torch.randn(tokens, width), torch.randn(ffn, width)
-    threads = torch.get_num_threads()
-    torch.set_num_threads(pool_threads())
-    try:
-        fastest = math.inf
-        deadline = time.monotonic() + TIMED_SECONDS
-        while (began := time.monotonic()) < deadline:
+
+    def speed_of_core(_: int) -> float:
+        torch.set_num_threads(1)
+        seconds: list[float] = []
+        while sum(seconds) < TIMED_SECONDS:
+            began = time.monotonic()
             torch.mm(torch.mm(inputs, weights.T), weights)
-            fastest = min(fastest, time.monotonic() - began)
+            seconds.append(time.monotonic() - began)
+        return 4 * tokens * width * ffn / statistics.median(seconds)
+
+    threads, cores = torch.get_num_threads(), pool_threads()
+    try:
+        with ThreadPoolExecutor(cores) as pool:
+            return sum(pool.map(speed_of_core, range(cores)))
     finally:
         torch.set_num_threads(threads)
-    return 4 * tokens * width * ffn / fastest

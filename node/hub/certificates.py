@@ -33,7 +33,7 @@ def stale_variable() -> NetworkError | None:
         fault = "holds no certificate in PEM format"
     except OSError as error:
         fault = f"cannot be read ({error.strerror})"
-    return NetworkError(f"{name} names {path}, which {fault}; correct that variable, or unset it")
+    return NetworkError(f"{name} specifies {path}, which {fault}; correct that variable, or unset it")
 
 
 def trust_advice() -> str:

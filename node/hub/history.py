@@ -112,7 +112,7 @@ class History:
             paths = printable(", ".join(sorted(obstacles)), 120)
             raise UsageError(
                 f"{self.name} holds another model, or files that atoll has not uploaded ({paths}); "
-                "name a new repository, or move them into a folder there"
+                "specify a new repository, or move them into a folder there"
             )
 
 

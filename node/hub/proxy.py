@@ -36,5 +36,7 @@ def proxy_error(error: Exception) -> NetworkError | None:
             return NetworkError(malformed_url(name))
         scheme, separator, _ = value.partition("://")
         if separator and scheme.lower() not in SCHEMES:
-            return NetworkError(f"{name} names an unsupported kind of proxy; use http://, https:// or socks5:// in it")
+            return NetworkError(
+                f"{name} specifies an unsupported kind of proxy; use http://, https:// or socks5:// in it"
+            )
     return None

@@ -120,7 +120,7 @@ def claim_repository(name: str, run_id: str, *, is_private: bool) -> str:
         history = History(api, name, run_id)
         history.refuse_another_model(history.foreign_files())
         if not history.is_of_run and any(file.path == RECORD_FILE for file in history.files(history.head)):
-            raise UsageError(f"{name} holds another model, which --publish would replace; name a new repository")
+            raise UsageError(f"{name} holds another model, which --publish would replace; specify a new repository")
     return name
 
 

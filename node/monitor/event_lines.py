@@ -144,7 +144,7 @@ def _describe_place(event: dict[str, Any]) -> str:
     place = f"place {event.get('place')} of {event.get('length')}" if event.get("place") else "no place in line yet"
     seconds = event.get("seconds")
     wait = f"perhaps {format_duration(max(round(seconds), 60))}" if seconds else "no estimate yet"
-    return f"waiting for a seat ({place}, {wait}): {event.get('reason')}. This node starts by itself when it gets one"
+    return f"waiting for admission ({place}, {wait}): {event.get('reason')}. This node then starts by itself"
 
 
 def _describe_audit(event: dict[str, Any], of: Any) -> str | None:
@@ -159,7 +159,7 @@ def _describe_audit(event: dict[str, Any], of: Any) -> str | None:
     line += "failed an audit"
     if event.get("test") in CAUSES:
         line += f": {CAUSES[event['test']]}"
-    return f"{line}; a node is named only if it keeps failing"
+    return f"{line}; a node is flagged only if it keeps failing"
 
 
 def _describe_audited(event: dict[str, Any]) -> str | None:
@@ -169,7 +169,7 @@ def _describe_audited(event: dict[str, Any]) -> str | None:
     advice = "Test a GPU with `atoll doctor`, and then ask the organiser to pardon this node"
     if failures:
         return (
-            f"the run's auditor has named this node, because its work has failed {len(failures)} audits: "
+            f"the run's auditor has flagged this node, because its work has failed {len(failures)} audits: "
             f"{'; '.join(map(str, failures))}. It trains on, but earns no further credit. {advice}"
         )
     if "share" in event:
@@ -453,7 +453,7 @@ _LINES: dict[str, Callable[[dict[str, Any]], str | None]] = {
     ),
     "queued": _describe_place,
     "seat": lambda event: (
-        f"{short(event.get('from'))} {'gets a' if event.get('held') else 'loses its'} seat: {event.get('reason')}"
+        f"{short(event.get('from'))} {'is admitted' if event.get('held') else 'must wait again'}: {event.get('reason')}"
     ),
     "ticket": _describe_ticket,
     "audited": _describe_audited,

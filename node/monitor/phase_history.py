@@ -70,7 +70,9 @@ def describe_bans(fields: dict[str, Any]) -> list[str]:
         lines.append("  ".join(filter(None, (row["peer"], row["name"], when, row["reason"]))))
     named = fields.get("named", [])
     if named is None:
-        unknown = "no server has told whom the auditor has named; `atoll run audit ADDRESS --key owner.key` asks again"
+        unknown = (
+            "no server has told whom the auditor has flagged; `atoll run audit ADDRESS --key owner.key` asks again"
+        )
         return [*(lines or ["nobody is banned"]), unknown]
     return [*lines, *describe_named(named)] or ["nobody is banned"]
 

@@ -64,7 +64,7 @@ from .wording.lines import Wording
 BEGINS = "the run begins when enough have joined; a node takes up to a minute to start"
 """Explains a missing quorum in a run that has no commit yet."""
 
-APART = "if this lasts, their logs name the addresses that they cannot reach, and the remedy"
+APART = "if this lasts, their logs report the addresses that they cannot reach, and the remedy"
 """Explains nodes that lack a quorum although the run has one."""
 
 CROWDED = "it takes too many outer steps, and may diverge; it needs fewer nodes, or a larger round.max_group"

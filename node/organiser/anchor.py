@@ -206,7 +206,7 @@ async def find(
     if not archives or may_read:  # An honest archive would have sent its log.
         raise UsageError(
             f"only {len(reporters) - len(archives)} of the run's nodes report commit {chosen.head.id.hex()[:8]}, and "
-            f"its quorum is {manifest.round.quorum}; start more nodes and try again, or name a commit from a node's log"
+            f"its quorum is {manifest.round.quorum}; start more nodes and try again, or give a commit from a node's log"
         )
     return replace(chosen, warning=f"the commit could not be read, and {_servers_word(archives)}")
 
@@ -361,7 +361,7 @@ def delegate_anchoring(text: str, key: Path, days: float, to: str | None, *, pau
     address = RunAddress.parse(text)
     peers = list(dict.fromkeys(address.peer_ids)) if to is None else [to.strip()]
     if len(peers) != 1:
-        raise UsageError(f"the address names {len(peers)} peers; choose the archive with --to: {', '.join(peers)}")
+        raise UsageError(f"the address specifies {len(peers)} peers; choose the archive with --to: {', '.join(peers)}")
     if not is_peer_id(peers[0]):
         raise UsageError(f"{peers[0][:80]!r} is not a peer id; it follows /p2p/ in the address that the archive prints")
     if not math.isfinite(days):
@@ -384,10 +384,10 @@ def save_delegation(path: Path, text: str) -> None:
         if os.path.lexists(path):
             with path.open("rb") as file:
                 if file.read(len(PREFIX)) not in (b"", PREFIX.encode()):
-                    raise UsageError(f"{path} exists and holds no delegation; name another file with -o")
+                    raise UsageError(f"{path} exists and holds no delegation; specify another file with -o")
         replace_file(path, f"{text}\n".encode())
     except OSError as error:
-        raise ResourceError(f"cannot write {path}: {error.strerror}; name another file with -o") from None
+        raise ResourceError(f"cannot write {path}: {error.strerror}; specify another file with -o") from None
 
 
 __all__ = ["anchor_run", "delegate_anchoring", "save_delegation"]

@@ -102,7 +102,7 @@ def _rows(name: str) -> list[Any]:
         with open(name, "rb") as file:
             content = file.read(MAX_BYTES + 1)
         if len(content) > MAX_BYTES:
-            raise UsageError(f"{name} is too large for the {MAX_PROMPTS} prompts that the page takes; name another")
+            raise UsageError(f"{name} is too large for the {MAX_PROMPTS} prompts that the page takes; specify another")
         text = content.decode("utf-16" if content.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig").strip()
     except OSError as error:
         raise UsageError(f"cannot read the prompts in {name}: {error.strerror}") from None

@@ -25,11 +25,11 @@ THREAD_SPEED = 7.5e10
 """The operations per second of one CPU thread in a spot check, as measured by ``python -m bench.probes time``."""
 SECONDS_PER_PRODUCT = 1e-9
 """The time for one value of one update in a probe. The host multiplies them, and its memory limits that."""
-NAME_A_NODE = "`atoll run audit` can name a node"
-TRIAL = "only this machine can join"
+NAME_A_NODE = "`atoll run audit` can appoint a node"
+TRIAL = "this is a trial on one machine"
 UNAUDITED_STRANGERS = (
     "Without an auditor, nobody checks the strangers, and only as many get in as the quorum needs. Host the run with "
-    "audits on a server that has the memory, name a node with `atoll run audit`, or use --admit ticket"
+    "audits on a server that has the memory, appoint a node with `atoll run audit`, or use --admit ticket"
 )
 
 
@@ -43,7 +43,7 @@ class Observer:
         cores: Those of its CPU.
         ram: The bytes that the server has to spare beside the observer.
         obstacle: Why it cannot audit any model, or an empty string.
-        is_in_trial: Whether only the server's own machine can join, so that all nodes are the organiser's.
+        is_in_trial: Whether the run is meant only for the server's own machine, whose nodes are the organiser's.
     """
 
     device: Gpu = GPUS["cpu"]
@@ -107,7 +107,7 @@ class AuditPlan:
     def describe(self, *, is_brief: bool = False) -> str:
         """Return the text that follows the word "audits"."""
         if self.cost is not None:
-            auditor = "the server" if self.auditor == "observer" else "the named peer"
+            auditor = "the server" if self.auditor == "observer" else "the appointed peer"
             return f"by {auditor} {self.cost.describe(is_brief=is_brief)}"
         if self.has_strangers:
             return f"none, because {self.reason}. {UNAUDITED_STRANGERS}"

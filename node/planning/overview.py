@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import textwrap
+from dataclasses import dataclass
 
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import format_rate, human_bytes, several
@@ -21,6 +22,21 @@ WIDTH = 100
 TITLE_WIDTH = 16
 NOTABLE_WRITES = 1e9
 """Fewer bytes in a day, or in a shorter run, wear no disk. Only ``--verbose`` states them."""
+
+
+@dataclass(frozen=True)
+class Trial:
+    """The prediction for a run whose nodes share the server's ``device``, which is "CPU" or "GPU"."""
+
+    found: Prediction
+    device: str
+
+    def describe(self) -> str:
+        """Return where and for how long it trains."""
+        if not self.found.fits:
+            return f"this machine's {self.device}, which lacks the memory for two nodes"
+        seconds = self.found.finish + self.found.job.startup
+        return f"this machine's {self.device}, which the nodes share: about {duration(seconds)}"
 
 
 def plan_lines(plan: Plan) -> list[str]:
@@ -49,16 +65,16 @@ def plan_lines(plan: Plan) -> list[str]:
     return [*_table(rows), *_cautions(plan), closing]
 
 
-def host_lines(plan: Plan, trial: str | None = None) -> list[str]:
+def host_lines(plan: Plan, trial: Trial | None = None) -> list[str]:
     """Return what ``atoll host`` says of its plan. The server names the model, the needs and the audits itself.
 
-    ``trial`` says where and for how long a run trains that stays on this machine, and so has no links to speak of.
+    A ``trial`` replaces the plan's time, and has no traffic to speak of.
     """
     if not plan.found.fits:
         return plan_lines(plan)
     if trial is not None:
-        warnings = [f"Warning: {note}." for note in report.warnings(plan.found, plan.remedy)]
-        return [*_table({"plan": f"{_budget(plan)} on {trial}"}), *plan.cautions, *warnings]
+        warnings = [f"Warning: {note}." for note in report.warnings(trial.found, plan.remedy)]
+        return [*_table({"plan": f"{_budget(plan)} on {trial.describe()}"}), *plan.cautions, *warnings]
     is_assumed = plan.options.machines is None and {"gpu", "tflops"}.isdisjoint(plan.options.machine)
     cards = _cards(plan.found) + (" (assumed)" if is_assumed else "")
     rows = {"plan": f"{_budget(plan)} on {cards}: {_time(plan)}"}

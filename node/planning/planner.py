@@ -410,7 +410,7 @@ def _observer(options: PlanOptions) -> Observer:
         return options.observer
     if options.server is None:
         return Observer(obstacle="this plan has no server")
-    return Observer(obstacle="" if options.output is None else "a draft names no auditor")
+    return Observer(obstacle="" if options.output is None else "a draft appoints no auditor")
 
 
 def _rehearsing(options: PlanOptions, given: RunSettings, data: PlannedData, stages: int) -> rehearsing.Rehearsing:
@@ -566,7 +566,7 @@ def write_plan(plan: Plan) -> Draft | None:
         try:
             report.plot(plan.found, plot)
         except OSError as error:
-            raise ResourceError(f"--plot: cannot write {plot}: {error.strerror}; name another file") from None
+            raise ResourceError(f"--plot: cannot write {plot}: {error.strerror}; specify another file") from None
     if output is None or not plan.found.fits:
         return None
     draft = write_draft(output, plan.draft_options())

@@ -325,12 +325,12 @@ def data_of(
         return source
     if not paths and source.source == "private":
         raise DataError(
-            f"in the run {manifest.name} every node and observer uses its own files; name yours with --data"
+            f"in the run {manifest.name} every node and observer uses its own files; specify yours with --data"
         )
     if not paths and not may_download:
         raise DataError(
             f"the run {manifest.name} trains on a folder or file of text, and a node reads only paths that its user "
-            "names; get the organiser's copy, and give its location with --data PATH"
+            "specifies; get the organiser's copy, and give its location with --data PATH"
         )
     if source.is_sharded:
         return source.model_copy(

@@ -224,7 +224,9 @@ def _check_report(path: Path) -> None:
 
 
 def _no_report(path: Path, error: OSError) -> ResourceError:
-    return ResourceError(f"the report cannot be written to {path}: {error.strerror}; name another file with --report")
+    return ResourceError(
+        f"the report cannot be written to {path}: {error.strerror}; specify another file with --report"
+    )
 
 
 def _check_empty(out: Path) -> None:

@@ -72,7 +72,7 @@ def state_home() -> Path:
         return Path.home() / ".local" / "state" / "atoll"
     except RuntimeError:
         raise StateError(
-            "this user has no home folder to keep state in; name a folder with --state, or set XDG_STATE_HOME"
+            "this user has no home folder to keep state in; specify a folder with --state, or set XDG_STATE_HOME"
         ) from None
 
 
@@ -115,7 +115,7 @@ def _check_no_user_files(path: Path) -> None:
         if found is not None and not _is_state_folder(path):  # Another peer may just have locked it.
             raise StateError(
                 f"{path} is not a state folder yet, and atoll could overwrite or delete {found.relative_to(path)} in "
-                "it; name a new or empty folder with --state"
+                "it; specify a new or empty folder with --state"
             )
 
 

@@ -393,7 +393,7 @@ class TicketAdmission(Admission):
                 self._wants_badge = False  # No server answers, and a member needs none to go on.
                 return
             if self._transport.now() >= ends:
-                why = "; ".join(reasons.values()) or "the organiser has removed those that it names"
+                why = "; ".join(reasons.values()) or "the organiser has removed those that it specifies"
                 raise NetworkError(
                     f"no bootstrap peer checked the ticket within {timeout:g} s: {why}. "
                     "One of them must be running when a ticket is first used"
@@ -413,7 +413,7 @@ class TicketAdmission(Admission):
         if waiting.end == "stopped":
             raise RunOver("the run is over, because its organiser has stopped it")
         if waiting.end == "finished" and not self.awaits_extension:
-            raise RunOver("the run has finished before this node got a seat")
+            raise RunOver("the run has finished before this node was admitted")
 
     def _tell_place(self, waiting: Waiting) -> None:
         now = self._transport.now()
@@ -474,7 +474,7 @@ class TicketAdmission(Admission):
             answer = await receive_reply(stream, within=seconds_left)
             if not isinstance(answer, Answer):
                 self._take_denial(peer, answer)
-                raise PeerUnreachable(f"{peer} says that this peer has no seat")
+                raise PeerUnreachable(f"{peer} says that this peer is not admitted")
             self._take_answer(peer, answer)
             if compare and answer.digest:
                 await send_keys(stream, self.book)

@@ -44,13 +44,13 @@ class Wait(Enum):
     STOPPED = "the organiser has stopped the run"
     FINISHED = "the run has finished, and takes nobody unless the organiser extends it"
     ELSEWHERE = (
-        "another of the run's servers gives the seats, and it does not answer this node; if that lasts, check your "
+        "another of the run's servers admits newcomers, and it does not answer this node; if that lasts, check your "
         "firewall with `atoll doctor`, or tell the organiser"
     )
     NO_AUDITOR = "the run's auditor is not working, and only the organiser can change that"
     QUARTER = "earlier newcomers have to pass an audit first"
     TURN = "others come first"
-    NETWORK = "a member from the same network was removed, or left its seat unused, a short time ago"
+    NETWORK = "a member from the same network was removed, or was admitted and never trained, a short time ago"
     NAMED = "this node has failed its audits, and needs the organiser's pardon"
     CROWD = "the line is full, and this network has the most places in it"
 

@@ -21,8 +21,8 @@ REFUSAL_TEXTS: dict[Reason, str] = {
 def lapse_of(manifest: Manifest) -> TicketRefused:
     """Return the error with which a newcomer ends that has lost its seat."""
     error = TicketRefused(
-        f"this node has lost its seat in the run {manifest.name} to somebody who waited, because it rested, was "
-        "away, contributed nothing or could not be audited; its next start waits in line for another seat"
+        f"this node has lost its admission to the run {manifest.name} while others waited, because it rested, was "
+        "away, contributed nothing or could not be audited; its next start waits in line again"
     )
     error.reason = "lapsed"
     return error
@@ -31,7 +31,7 @@ def lapse_of(manifest: Manifest) -> TicketRefused:
 def no_observers(manifest: Manifest) -> TicketRefused:
     """Return the error for an observer or a helper that has only a public ticket."""
     error = TicketRefused(
-        f"in the run {manifest.name}, a stranger earns its seat by training, so an observer or a helper needs an "
+        f"in the run {manifest.name}, a stranger earns admission by training, so an observer or a helper needs an "
         "invitation from the organiser; `atoll status` and `atoll export` work without one"
     )
     error.reason = "missing"

@@ -238,7 +238,7 @@ class BaseFinder:
         self.is_proven = False
         self.warning = (
             f"the state of outer step {_step_of(claimed)} is only the word of {_named(servers)}: neither a signed "
-            "commit nor enough nodes confirm it. A stolen server could name any weights here"
+            "commit nor enough nodes confirm it. A stolen server could choose any weights here"
         )
         return list(claimed)
 

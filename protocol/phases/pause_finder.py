@@ -52,7 +52,7 @@ class PauseFinder(BaseFinder):
             return offered
         if len(attested) < len(chains):
             raise NetworkError(
-                f"the pause names a state at outer step {self._pause.outer_step}, and no node or commit shows where "
+                f"the pause claims a state at outer step {self._pause.outer_step}, and no node or commit shows where "
                 "the run really stands; start a node that was training then, or choose a step with `atoll run rewind`"
             )
         for base, proven in zip(attested, proofs, strict=True):
@@ -122,7 +122,7 @@ class PauseFinder(BaseFinder):
         if is_behind and witnesses < self._phase.manifest.round.quorum:
             step = attested.head.outer_step
             raise NetworkError(
-                f"the pause names outer step {self._pause.outer_step}, and the peers that answer prove only {step}; "
+                f"the pause claims outer step {self._pause.outer_step}, and the peers that answer prove only {step}; "
                 f"start the server, or {self.quorum_in_words()} that were training then, or give up the later steps "
                 f"with `atoll run rewind --to {step}`"
             )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from atoll.protocol.rules.phases import Phase
 
 UNCONFIRMED_WEIGHTS = (
-    "the run was stopped at the state that its server's pause names. If atoll before 0.8.0 stopped it, and the server "
+    "the run was stopped at the state that its server's pause claims. If atoll before 0.8.0 stopped it, and the server "
     "or a node may be dishonest, export again after `atoll run resume` or `atoll run rewind`"
 )
 """The warning for whoever exports a run that its owner has stopped there. Older releases did not check the state."""

@@ -178,7 +178,7 @@ async def fetch_manifest(transport: Transport, peer: PeerId, run_id: bytes, *, t
     manifest = Manifest.from_toml(data.data)
     if manifest.run_id != run_id:
         raise WrongRun(
-            f"{peer} serves run {manifest.run_id.hex()[:12]} ({manifest.name}), the address names run "
+            f"{peer} serves run {manifest.run_id.hex()[:12]} ({manifest.name}), the address specifies run "
             f"{run_id.hex()[:12]}; ask for the current address of the run"
         )
     manifest.check_signature()

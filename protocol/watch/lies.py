@@ -97,7 +97,7 @@ def confirm(lie: LieRow, proof: bytes, chains: Mapping[str, Manifest], signer: S
     if lie.chain not in chains:
         raise PeerMisbehaved("it belongs to no phase of this run")
     if judge(proof, chains[lie.chain], signer) != lie:
-        raise PeerMisbehaved("it proves another lie than its heading names")
+        raise PeerMisbehaved("it proves another lie than its heading specifies")
 
 
 def earliest(lies: Iterable[LieRow]) -> list[LieRow]:
@@ -136,7 +136,7 @@ def read_proof(path: Path, limit: int = MAX_BYTES) -> tuple[LieRow, bytes]:
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             raise PeerMisbehaved("its heading is damaged") from None
         if path.name != lie.peer + SUFFIX:
-            raise PeerMisbehaved("its heading names another peer")
+            raise PeerMisbehaved("its heading specifies another peer")
         return lie, file.read(min(limit, path.stat().st_size))
 
 

@@ -72,7 +72,7 @@ def open_anchor(data: bytes, verifier: Verifier, run_id: bytes, owner: str, send
     if anchor.run != run_id:
         raise PeerMisbehaved(f"an anchor of another run ({anchor.run.hex()[:12]}…)", sender)
     if anchor.head.height < 1:
-        raise PeerMisbehaved("an anchor that names no commit", sender)
+        raise PeerMisbehaved("an anchor that specifies no commit", sender)
     if not owner or not verifier.verify(PeerId(owner), anchor_bytes(sealed.body), sealed.signature):
         raise PeerMisbehaved("an anchor that the run's owner did not sign", sender)
     return anchor

@@ -139,7 +139,7 @@ def open_delegated(
     anchor, delegation = sealed.anchor, sealed.grant.delegation
     check_grant(sealed.grant, verifier, whole or run_id, owner, sender)
     if anchor.run != run_id or anchor.head.height < 1:
-        raise PeerMisbehaved("a delegated anchor that names no commit of this run", sender)
+        raise PeerMisbehaved("a delegated anchor that specifies no commit of this run", sender)
     if not delegation.issued <= anchor.number <= delegation.expires:
         raise PeerMisbehaved("an anchor that is numbered outside its delegation", sender)
     if not verifier.verify(PeerId(delegation.delegate), _anchor_bytes(delegation, anchor), sealed.signature):

@@ -336,5 +336,5 @@ def _rename_if_absent(source: Path, target: Path) -> None:
 def _storage_error(what: str, error: OSError) -> AtollError:
     message = f"{what}: {error.strerror or error}"
     if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EROFS):
-        return ResourceError(f"{message}; free some space or name another folder")
-    return StateError(f"{message}; make its folder writable or name another one")
+        return ResourceError(f"{message}; free some space or specify another folder")
+    return StateError(f"{message}; make its folder writable or specify another one")

@@ -306,7 +306,7 @@ def test_standard_library_that_differs(world: World) -> None:
 
 @pytest.mark.long
 def test_text_that_nobody_here_has_named(world: World) -> None:
-    words = ["--data PATH", "not named"]
+    words = ["--data PATH", "not given"]
     world.refused(DATA, words, *world.node(world.swarm.address, state="unnamed", data=None))
 
 

@@ -39,6 +39,7 @@ psutil.pids = pids_of_this_test
 """
 
 
+@pytest.mark.slow
 @pytest.mark.cold
 def test_a_node_gives_way_to_a_busy_program_and_a_named_one_but_not_to_another_node(tmp_path, monkeypatch):
     def status(*words):

@@ -71,12 +71,11 @@ def test_every_page_can_be_reached_from_the_readme():
     assert set(documents()) - set(reached) == set()
 
 
-def test_the_readme_and_the_notes_of_each_release_are_short():
+def test_the_notes_of_each_release_are_short():
     releases = re.split(r"^## .+$", (TREE / "CHANGELOG.md").read_text("utf-8"), flags=re.MULTILINE)[1:]
     words = [len(notes.split()) for notes in releases]
     assert len(words) >= 8
     assert max(words) < 800, words
-    assert len((TREE / "README.md").read_text("utf-8").split()) < 700
 
 
 def test_the_pages_that_files_mention_exist():

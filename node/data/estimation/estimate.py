@@ -117,7 +117,7 @@ def _estimate(survey: Survey, config: DataConfig, tokenizer: Tokenizer, context:
             count_source(survey, source, config, tokenizer, context, _no_progress)
     survey.warnings[:0] = survey.selection.warnings
     if total.broken:
-        survey.warnings.append(f"about {total.broken:,} rows are broken; `atoll data show` names their files")
+        survey.warnings.append(f"about {total.broken:,} rows are broken; `atoll data show` reports their files")
     return True
 
 

@@ -140,7 +140,7 @@ def written_out(cells: Mapping[str, Any], roles: Mapping[str, str], role: str) -
         return "\n".join(lines), lines[position]
     if role == "output" and isinstance(cell, str) and len(cell.split()) > 3:  # It explains the answer.
         return "\n".join(lines), cell
-    raise LeftOut(f"the column {roles[role]} names none of the choices")
+    raise LeftOut(f"the column {roles[role]} specifies none of the choices")
 
 
 def columns_of(roles: Mapping[str, str]) -> list[str]:

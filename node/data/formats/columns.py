@@ -51,7 +51,7 @@ NEEDED_ROW = (
 )
 """The advice for a file that no option makes readable."""
 _HOW = (
-    "name one with --text-field, or give their roles with --columns, as in instruction=question,output=answer or "
+    "specify one with --text-field, or give their roles with --columns, as in instruction=question,output=answer or "
     "prompt=start,completion=rest"
 )
 
@@ -209,7 +209,7 @@ def _text_column(values: Values) -> str:
         return str(_only(known + answers + rivals))
     if "prompt" in values and not answers:
         raise ValueError(
-            "has prompts without answers, which are for reinforcement learning; name the column of the answers with "
+            "has prompts without answers, which are for reinforcement learning; specify the column of the answers with "
             "--columns prompt=prompt,completion=NAME, or train on the prompts with --text-field prompt"
         )
     others = [key for key in texts if key in prose or not ABOUT_ROW.fullmatch(key)]

@@ -181,7 +181,7 @@ def _calls(value: Any, report: Report) -> list[dict[str, Any]]:
             call = ({"id": call.pop("id")} if "id" in call else {}) | _wrapped(call)
         function = call["function"]
         if not isinstance(function, dict) or not isinstance(function.get("name"), str):
-            raise LeftOut("a tool call names no function")
+            raise LeftOut("a tool call specifies no function")
         filled = [key for key, item in function.items() if not is_empty(item) and key not in ("name", "type", "index")]
         if filled and function.get("arguments") is None:
             raise Unsupported(f"a tool call has {filled[0]} and no arguments; rename that key to arguments")

@@ -280,7 +280,7 @@ def choose_column(name: str, values: dict[str, list[Any]], field: str | None) ->
     if len(prose) == 1:
         return prose[0]
     raise NoTextColumn(
-        f"{name} has no text column that stands out (its columns: {columns}); name one with --text-field, or "
+        f"{name} has no text column that stands out (its columns: {columns}); specify one with --text-field, or "
         "several with commas to join them"
     )
 

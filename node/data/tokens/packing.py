@@ -209,7 +209,7 @@ def check_ids(ids: bytes, tokenizer: Tokenizer, id_type: str = "<u2") -> Packed:
     if (largest := int(tokens.max())) >= tokenizer.size:
         raise DataError(
             f"the tokenised data holds the token id {largest}, but the run's tokenizer has only {tokenizer.size} "
-            "tokens; name the tokenizer that wrote it with --tokenizer (nanoGPT uses openai-community/gpt2)"
+            "tokens; specify the tokenizer that wrote it with --tokenizer (nanoGPT uses openai-community/gpt2)"
         )
     return tokens.astype(np.uint32)
 

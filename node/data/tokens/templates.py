@@ -82,11 +82,11 @@ def pin_template(config: DataConfig) -> DataConfig:
             f"name (OWNER/NAME) of a model whose template to use, or {plain_template.NAME} for atoll's own"
         )
     if (text := next(filter(_is_template, map(_read_template, paths)), None)) is None:
-        raise ConfigError(f"{name} has no chat template; name an instruction-tuned model, or a Jinja file")
+        raise ConfigError(f"{name} has no chat template; specify an instruction-tuned model, or a Jinja file")
     if len(text) > MAX_TEMPLATE:
         raise ConfigError(
             f"the chat template of {name} has {len(text):,} characters, and a manifest holds {MAX_TEMPLATE:,}; save it "
-            "as chat_template.jinja in a copy of the tokenizer, and name that with --tokenizer"
+            "as chat_template.jinja in a copy of the tokenizer, and specify that with --tokenizer"
         )
     return config.model_copy(update={"chat_template": text})
 

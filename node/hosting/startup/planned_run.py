@@ -29,7 +29,7 @@ from atoll.protocol.watch.page_texts import store_planned_traffic
 from .. import auditing, auto_tuning, needs
 from ..options import RunOptions, ServerOptions
 from ..time_zone import with_zone
-from ..trial_time import describe_trial
+from ..trial_time import predict_trial
 from .context import Host
 from .next_run import with_new_id
 
@@ -46,7 +46,7 @@ def plan_and_sign(host: Host, *, is_trial: bool = False) -> bool:
         observer = replace(_observer(host, options), is_in_trial=is_trial)
         plan = plan_for_host(replace(options, observer=observer))
         _keep_plan(host, options, plan)
-        lines = _plan_lines(host, plan, describe_trial(plan) if is_trial else None)
+        lines = _plan_lines(host, plan, predict_trial(plan) if is_trial else None)
         _tell(host, Notes(lines, plan.warnings, cautions=lines))
         draft = write_plan(plan)
         if draft is None:
@@ -59,11 +59,11 @@ def plan_and_sign(host: Host, *, is_trial: bool = False) -> bool:
     return True
 
 
-def _plan_lines(host: Host, plan: Plan, trial: str | None) -> list[str]:
+def _plan_lines(host: Host, plan: Plan, trial: overview.Trial | None) -> list[str]:
     if not _is_verbose(host):
         return overview.host_lines(plan, trial)
     lines = plan.lines(host.room.server_plan(plan.server.run))
-    return lines if trial is None else [*lines, f"On {trial}."]
+    return lines if trial is None else [*lines, f"On {trial.describe()}."]
 
 
 def _warn_of_home_line(options: ServerOptions) -> None:

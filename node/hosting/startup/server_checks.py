@@ -65,7 +65,7 @@ def check_server(options: ServerOptions, before: ServerOptions, peer: PeerId | N
     _check_values(options)
     places = free_ports(options.listen_addresses)
     if not places:
-        raise UsageError(f"--listen names no TCP port; give one such as {PORT}")
+        raise UsageError(f"--listen specifies no TCP port; give one such as {PORT}")
     _check_page(options, ports)
 
     forwarded = {}

@@ -31,7 +31,7 @@ def check_run(folder: HostFolder, given: HostOptions, flag_of: Callable[[str], s
         return None
     if wanted is not None:
         if wanted != held:
-            raise folder.other_run(held, f"and {source} names run {wanted[:12]}")
+            raise folder.other_run(held, f"and {source} specifies run {wanted[:12]}")
         return stored
     if stored is None:
         raise folder.other_run(held, "which `atoll host` did not start. To serve that one, give its --manifest")
@@ -57,7 +57,7 @@ def _source_flag(given: HostOptions, flag_of: Callable[[str], str]) -> str | Non
     fixed = replace(given.run, days=None, until=None, expected_hours=None, data=None)
     conflicts = sources[1:] + [flag_of(name) for name in fixed.by_name()]
     if conflicts:
-        raise UsageError(f"{sources[0]} names a signed run, which {conflicts[0]} cannot change; leave one out")
+        raise UsageError(f"{sources[0]} specifies a signed run, which {conflicts[0]} cannot change; leave one out")
     return sources[0]
 
 

@@ -245,7 +245,7 @@ class PretrainedExport:
         elif lacks_base:
             settings.base_model_name_or_path, settings.revision = origin.repository, origin.revision
             if origin.repository is None:
-                warn("the run neither shares its base model nor has it from the Hub; name it with --base NAME|DIR")
+                warn("the run neither shares its base model nor has it from the Hub; specify it with --base NAME|DIR")
         else:
             settings.base_model_name_or_path = str(final / BASE_FOLDER)
             (model.unload() if hasattr(model, "unload") else base).save_pretrained(folder / BASE_FOLDER)
@@ -318,7 +318,7 @@ class PretrainedExport:
 
         origin, name = self._origin, self._given_base or self._origin.repository
         if name is None:
-            raise ConfigError("the run does not share its frozen weights; name the base model with --base NAME|DIR")
+            raise ConfigError("the run does not share its frozen weights; specify the base model with --base NAME|DIR")
         if self._given_base is not None and os.path.isdir(name):
             folder = Path(name)
         else:

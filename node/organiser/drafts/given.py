@@ -150,7 +150,9 @@ def stage_count(full: dict[str, Any]) -> int:
     if not isinstance(table, Mapping):
         raise ManifestError(f"stages: expected a table, found {table!r:.80}")
     if not isinstance(model, ModuleConfig) and model.stage is not None:
-        raise ManifestError("model.stage: each node chooses its stage, so a manifest cannot name one; remove the line")
+        raise ManifestError(
+            "model.stage: each node chooses its stage, so a manifest cannot specify one; remove the line"
+        )
     cut = 1 if isinstance(model, ModuleConfig) else len(parse_cuts(model.cuts)) + 1
     count = table.get("count", cut)
     if type(count) is not int or not 1 <= count <= MAX_STAGES:

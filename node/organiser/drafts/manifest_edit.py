@@ -87,5 +87,5 @@ def write_manifest(path: Path, text: str) -> None:
     except OSError as error:
         what = f"cannot write {path}: {error.strerror or error}"
         if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EROFS):
-            raise ResourceError(f"{what}; free some space or name another file") from None
-        raise StateError(f"{what}; name a file in a folder that exists and is writable") from None
+            raise ResourceError(f"{what}; free some space or specify another file") from None
+        raise StateError(f"{what}; specify a file in a folder that exists and is writable") from None

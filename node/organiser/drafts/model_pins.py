@@ -183,7 +183,9 @@ def pin_tokenizer(table: dict[str, Any]) -> None:
     if not any(
         re.fullmatch(r"tokenizer\.json|vocab\..*|.*\.model", n) for n in files.select("tokenizer", source.names)
     ):
-        raise ConfigError(f"{source.name} has no tokenizer files, such as tokenizer.json; name a --tokenizer that has")
+        raise ConfigError(
+            f"{source.name} has no tokenizer files, such as tokenizer.json; specify a --tokenizer that has"
+        )
     table["tokenizer_hash"] = source.add("tokenizer")
 
 

@@ -62,7 +62,7 @@ class Draft(NamedTuple):
 def check_output(output: Path, force: bool) -> None:
     """Raise :class:`UsageError` if a draft would overwrite a file without ``--force``."""
     if os.path.lexists(output) and not force:
-        raise UsageError(f"{output} exists; name another file with -o, or overwrite it with --force")
+        raise UsageError(f"{output} exists; specify another file with -o, or overwrite it with --force")
 
 
 def write_draft(output: Path, options: DraftOptions) -> Draft:

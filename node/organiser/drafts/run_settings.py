@@ -293,7 +293,7 @@ class RunSettings:
         if further.get("source", table["source"]) != table["source"]:
             raise UsageError(
                 f"data.source = {further['source']} does not suit {', '.join(self.data)}, whose source is "
-                f"{table['source']}; leave it out, or name other data with --data"
+                f"{table['source']}; leave it out, or specify other data with --data"
             )
         return table | further
 

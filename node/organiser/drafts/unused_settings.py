@@ -58,7 +58,7 @@ def unused_settings(manifest: Manifest) -> list[str]:
     data = DataConfig.from_table(manifest.data)
     if data.source == "private":
         found += [
-            f'data.{key} has no effect with source = "private", where each node names its own files; remove it'
+            f'data.{key} has no effect with source = "private", where each node specifies its own files; remove it'
             for key, value in (("path", data.path), ("val_path", data.val_path))
             if value is not None
         ]

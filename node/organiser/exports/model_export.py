@@ -61,9 +61,11 @@ def check_target(folder: Path, *, force: bool = False) -> None:
     if not os.path.lexists(folder) or (os.path.isdir(folder) and not os.listdir(folder)):
         return
     if not os.path.isfile(folder / RECORD_FILE):
-        raise UsageError(f"{folder} exists and is not an exported model; name a new or empty folder with -o")
+        raise UsageError(f"{folder} exists and is not an exported model; specify a new or empty folder with -o")
     if not force:
-        raise UsageError(f"{folder} holds an exported model; name another folder with -o, or replace it with --force")
+        raise UsageError(
+            f"{folder} holds an exported model; specify another folder with -o, or replace it with --force"
+        )
 
 
 def has_adapters(config: AnyModelConfig) -> bool:
@@ -151,7 +153,9 @@ def export_model(
             for name in record["files"]:
                 os.replace(Path(temporary, name), folder / name)
     except OSError as error:
-        raise ResourceError(f"cannot write {folder}: {error.strerror or error}; name another folder with -o") from None
+        raise ResourceError(
+            f"cannot write {folder}: {error.strerror or error}; specify another folder with -o"
+        ) from None
     converted = folder / GGUF_FILE
     if os.path.exists(converted):
         warn([f"{converted} still has the earlier weights; convert the folder again for llama.cpp and Ollama"])

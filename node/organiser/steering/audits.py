@@ -79,11 +79,13 @@ def _find_auditor(steering: Steering, phase: Phase, text: str, names: Mapping[st
     peer = find_peer(text, names, "`atoll status` shows the run's peers")
     if peer in steering.bootstrap():
         raise UsageError(
-            f"{label_of(peer, names)} is a bootstrap peer, which cannot train; name a node or an observer. "
+            f"{label_of(peer, names)} is a bootstrap peer, which cannot train; appoint a node or an observer. "
             "`atoll host --verbose` prints the id of the server's observer"
         )
     if not phase.manifest.admits(peer):
-        raise UsageError(f"{label_of(peer, names)} is banned or not in access.peers; admit it first, or name another")
+        raise UsageError(
+            f"{label_of(peer, names)} is banned or not in access.peers; admit it first, or appoint another"
+        )
     return peer
 
 
@@ -112,7 +114,7 @@ async def _explain(steering: Steering, proposal: Proposal, names: Mapping[str, s
     proposal.notes.append(_describe_rules(after, names))
     if auditor and auditor != before.audit.auditor:
         proposal.warnings.append(
-            f"you must trust the machine of {label_of(auditor, names)}, because it can name any member"
+            f"you must trust the machine of {label_of(auditor, names)}, because it can flag any member"
             f"{' and remove it' if after.removes_failed else ''}. Anybody can choose a name, so check the id"
         )
         if not any(record.peer == auditor for record in steering.records):
@@ -121,12 +123,12 @@ async def _explain(steering: Steering, proposal: Proposal, names: Mapping[str, s
             proposal.notes.append("a node audits on one CPU thread, with a second copy of the model in its RAM")
 
     named = named_peers(await steering.audit_book() or AuditBook(), proposal.phase)
-    members = several(len(named), "named member")
+    members = several(len(named), "flagged member")
     if named and after.removes_failed and not before.removes_failed:
         proposal.notes.append(f"this removes {members}; `atoll run bans` lists them")
     elif named and not auditor and after.access.admit == "earned":
         proposal.notes.append(
-            f"of {members}, those with an invitation can join again. Strangers get no seat until `atoll run unban` "
+            f"of {members}, those with an invitation can join again. Strangers stay out until `atoll run unban` "
             "pardons them, which also restores a member's credit"
         )
     elif named and before.removes_failed and not after.removes_failed:
@@ -140,13 +142,13 @@ def _describe_rules(manifest: Manifest, names: Mapping[str, str]) -> str:
     if manifest.audit_obstacle:
         return f"nobody audits, and a run with {manifest.audit_obstacle} cannot be audited"
     if not audit.auditor:
-        return f"nobody audits; `{COMMAND} --auditor NAME` names a machine that you trust"
+        return f"nobody audits; `{COMMAND} --auditor NAME` appoints a machine that you trust"
     if manifest.removes_failed:
-        outcome = "named and removed"
+        outcome = "flagged and removed"
     elif manifest.access.admit == "list":
-        outcome = "only named, because the run has an access list"
+        outcome = "only flagged, because the run has an access list"
     else:
-        outcome = f"only named; `{COMMAND} --remove` removes them too"
+        outcome = f"only flagged; `{COMMAND} --remove` removes them too"
     return f"{label_of(audit.auditor, names)} audits. Members that keep failing are {outcome}"
 
 

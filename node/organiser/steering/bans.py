@@ -104,7 +104,7 @@ async def propose_ban(
     closed = list(tickets) if closes else []
     peers = [peer for peer in peers if peer not in banned]
     if not peers and not closed:
-        raise UsageError("every peer that you name is banned already; `atoll run bans` lists them")
+        raise UsageError("every peer that you specify is banned already; `atoll run bans` lists them")
     steps = sorted(((step, peer) for one in reports for peer, step in one.first_steps.items()), reverse=True)
     first_steps = {peer: step for step, peer in steps if peer in peers}
     influence = Influence.of_all(report.influence for report in reports)
@@ -146,7 +146,7 @@ async def propose_unban(steering: Steering, wanted: Sequence[str]) -> Proposal:
     names = {peer: remembered.get(peer, "") for peer in (*banned, *named)}
     hint = "`atoll run bans` lists the banned peers"
     if book is None:
-        hint += ". No server has told whom the auditor has named; check that the bootstrap peer is up"
+        hint += ". No server has told whom the auditor has flagged; check that the bootstrap peer is up"
     peers = list(dict.fromkeys(find_peer(text, names, hint) for text in wanted))
     if strangers := [peer for peer in peers if peer not in names]:
         raise UsageError(f"{strangers[0]} is not banned; {hint}")

@@ -314,7 +314,7 @@ def _check_kept_validation(old: DataConfig, new: DataConfig) -> None:
         key = "data.converters" if old.sampling == new.sampling else "data.sampling"
         raise UsageError(
             f"this {key} converts the validation data anew, so its losses would not compare with earlier ones; "
-            "leave it out, or name the validation data again with --val-data"
+            "leave it out, or specify the validation data again with --val-data"
         )
 
 
@@ -358,7 +358,7 @@ def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any], changed: set[
     if not values.keys() & _DATA_KEYS:
         return kept
     if not is_moved and not table.get("path") and table["source"] != "private":
-        raise UsageError("the manifest does not say where its data is; name the training data with --data too")
+        raise UsageError("the manifest does not say where its data is; specify the training data with --data too")
     fields = {f"data.{key}": value for key, value in kept.items() if not is_moved or key not in _OF_THE_FILES}
     fields |= {f"data.{key}": split_paths(table.get(key)) for key in ("path", "val_path")}
     if values.get("data.path") in (["stdlib"], ["private"]):

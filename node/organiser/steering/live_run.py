@@ -406,7 +406,7 @@ class Steering:
             proposal.warnings.append(f"{weakness}; raise it again when more nodes are present")
         auditor = settings.audit.auditor
         if auditor and phase.manifest.admits(auditor) and not settings.admits(auditor):
-            proposal.warnings.append("this shuts out the auditor; name another with `atoll run audit --auditor`")
+            proposal.warnings.append("this shuts out the auditor; appoint another with `atoll run audit --auditor`")
         if is_module(settings.model) and any(key.startswith("inner.") and key != "inner.batch" for key in values):
             proposal.warnings.append("the nodes run their own training loop, which ignores [inner] unless it reads it")
         admitted = [peer for peer in self._nodes(self._records) if settings.admits(peer, self._transport.passes)]

@@ -169,7 +169,7 @@ def _warnings(proposal: Proposal) -> list[str]:
     warnings = []
     if "budget.rounds" in set(settings.tuning.keep) - set(proposal.phase.manifest.tuning.keep):
         warnings.append(
-            f"no deadline is moved, because that needs protocol {DATE_PROTOCOL} and a server that names one. The "
+            f"no deadline is moved, because that needs protocol {DATE_PROTOCOL} and a server that specifies one. The "
             "budget is then fixed; to keep following a deadline, restart your `atoll host` command with --until instead"
         )
     signed_date = proposal.phase.manifest.tuning.until

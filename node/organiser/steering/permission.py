@@ -90,7 +90,7 @@ async def propose_permission(steering: Steering, *, server: str | None, until: f
     servers = steering.bootstrap()
     server = server or manifest.tuning.server or next(iter(servers), "")
     if server not in servers:
-        raise UsageError(f"--server: {server[:80]!r} is not a server of this run; name one of {', '.join(servers)}")
+        raise UsageError(f"--server: {server[:80]!r} is not a server of this run; specify one of {', '.join(servers)}")
     epoch = None
     with contextlib.suppress(UsageError):
         epoch = await steering.epoch_tokens(manifest)

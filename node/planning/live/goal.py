@@ -40,7 +40,7 @@ class Goal:
         known = manifest_fields()
         for key in sorted(keys - known.keys()):
             near = nearest(key, list(known))
-            hint = f"did you mean {near}?" if near else "name one such as round.max_group"
+            hint = f"did you mean {near}?" if near else "specify one such as round.max_group"
             raise UsageError(f"--keep: {key[:80]!r} is not a key of the manifest; {hint}")
         return cls(None if deadline is None else deadline.at, frozenset(keys))
 
@@ -49,7 +49,9 @@ class Goal:
         if folder is None:
             return replace(self, hours=read_hours(hours))
         if not has_attendance(folder):
-            raise UsageError(f"--attendance: {folder} has no {RECORD_FILE}; name the state folder of the run's server")
+            raise UsageError(
+                f"--attendance: {folder} has no {RECORD_FILE}; specify the state folder of the run's server"
+            )
         return replace(self, hours=read_hours(hours or read_date(folder).hours), record=read_record(folder))
 
     def with_traffic(self, volunteer: str | None, server: str | None) -> Goal:

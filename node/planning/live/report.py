@@ -383,7 +383,7 @@ def _causes(tuning: Tuning) -> list[str]:
         down = format_rate(prediction.advised_down)
         causes.append(f"the links of {several(slow, 'node')} are too slow, and would need {up} up and {down} down")
     elif is_unchanged and measured["slow_links"] >= NOTABLE:
-        causes.append(f"{measured['slow_links']:.0%} is lost on slow links, which `atoll status` names")
+        causes.append(f"{measured['slow_links']:.0%} is lost on slow links, which `atoll status` reports")
 
     if 1 - prediction.utilisation >= NOTABLE:
         causes.append(f"the nodes pause while each round waits for {_LIMITS[prediction.round.limit]}")

@@ -140,5 +140,5 @@ def require_room(manifest: Manifest, *, has_model: bool) -> None:
     if needed > free:
         raise ResourceError(
             f"audits need {human_bytes(needed)} of RAM, and {human_bytes(free)} are free; free some, or start "
-            "`atoll observe` on a larger machine or on a GPU, and name it with `atoll run audit ADDRESS --auditor NAME`"
+            "`atoll observe` on a larger machine or a GPU, and appoint it with `atoll run audit ADDRESS --auditor NAME`"
         )

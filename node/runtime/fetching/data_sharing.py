@@ -93,7 +93,7 @@ class SharedData:
             except NetworkError as error:
                 if not attempts_left:
                     raise DataUnavailable(
-                        f"the run {self._session.manifest.name} trains on the organiser's files, you have not named a "
+                        f"the run {self._session.manifest.name} trains on the organiser's files, you have not given a "
                         f"copy, and no peer shares them ({error}); give your copy with --data PATH, or ask the "
                         "organiser to use `atoll bootstrap --share-data`"
                     ) from None

@@ -106,7 +106,7 @@ class Position:
         """A service goes on naming the invitation to its first run, which is of no use in a later one."""
         if named.run_id.hex() not in self.lineage.runs:
             raise UsageError(
-                f"this node follows {self.page} in run {self.run[:12]}, and the address names run "
+                f"this node follows {self.page} in run {self.run[:12]}, and the address specifies run "
                 f"{named.run_id.hex()[:12]}; give the URL, or choose another folder with --state"
             )
         if named.run_id == self.address.run_id and named.invitation is not None:

@@ -90,7 +90,7 @@ class GivingWay:
         """What the working probes miss here without noticing it, as "cause; fix", or an empty string."""
         subjects = {probe.signal.subject for probe in self.probes}
         if self._is_wsl and CPU_LOAD in subjects:
-            return "this node cannot see the load of Windows programs on the CPU; name them with --pause-for"
+            return "this node cannot see the load of Windows programs on the CPU; specify them with --pause-for"
         if self._is_in_container and subjects & {CPU_LOAD, NAMED_PROGRAMS}:
             return "this node gives way only to programs in its own container; start that with --pid=host"
         return ""

@@ -18,7 +18,7 @@ BUSY_PERCENT = 20
 PID_NAMESPACE = "/proc/self/ns/pid"
 HOST_NAMESPACE = 0xEFFFFFFC
 """The inode that Linux gives the PID namespace outside all containers."""
-NAME_THEM = "name your games with --pause-for"
+NAME_THEM = "list your games with --pause-for"
 
 
 def is_in_container() -> bool:

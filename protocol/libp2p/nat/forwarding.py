@@ -308,5 +308,5 @@ def _not_public(outside: str) -> NetworkError:
     if outside:
         cause = f"the router's outside address {outside} is not public, so it is behind"
     else:
-        cause = "the router names no public address, so it is offline, or behind"
+        cause = "the router reports no public address, so it is offline, or behind"
     return NetworkError(f"{cause} a carrier's NAT or another router; ask your provider for a public IPv4 address")

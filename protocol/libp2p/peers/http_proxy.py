@@ -170,4 +170,4 @@ async def trusted_authorities() -> ssl.SSLContext:
     try:
         return await aside(load)
     except OSError:
-        raise PeerUnreachable("SSL_CERT_FILE names no file with certificates; correct or unset it") from None
+        raise PeerUnreachable("SSL_CERT_FILE specifies no file with certificates; correct or unset it") from None

@@ -61,7 +61,7 @@ async def ask_which(stream: Stream, run: str) -> str:
         await stream.close()
     if answer.run != run:
         return (
-            f"{OTHER_RUN}: the peer there serves run {answer.run}…, and the address names run {run}…. Ask the "
+            f"{OTHER_RUN}: the peer there serves run {answer.run}…, and the address specifies run {run}…. Ask the "
             "organiser for the newest address"
         )
     if answer.streams != STREAMS:

@@ -87,7 +87,7 @@ def scenario(tmp_path, internet, here):
     first.wait_for("queued", place=1)
     second = node(elsewhere, "second", url)
     second.wait_for("queued")
-    assert "waiting for a seat (place 1 of 1" in first.out.read_text()
+    assert "waiting for admission (place 1 of 1" in first.out.read_text()
     assert not any("trainer" in command for command in first.below().values())
 
     stranger.wait_for("audited", 2 * START, passed=1)

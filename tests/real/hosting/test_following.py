@@ -18,6 +18,7 @@ from .owner_commands import atoll
 
 pytestmark = [
     pytest.mark.real,
+    pytest.mark.slow,
     pytest.mark.cold,
     pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc"),
 ]

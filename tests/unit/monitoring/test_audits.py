@@ -160,7 +160,7 @@ def test_the_page_and_an_alert_say_that_strangers_cannot_enter(run):
 def test_strangers_that_fill_the_quorum_without_an_auditor_are_an_alert_though_nobody_waits(run):
     seats = Seats(trusted=0, newcomers=2, waiting=0, is_protected=False, has_auditor=False)
     assert run.go(15 * MINUTE, audits=replace(alive(run, Activity()), seats=seats)) == ["Volunteers cannot enter"]
-    assert "the seats that the quorum needs. The run is unprotected" in run.messages[-1].body
+    assert "admitted as the quorum needs. The run is unprotected" in run.messages[-1].body
 
 
 def test_an_obstacle_is_told_without_addresses_or_markup(run):
@@ -181,7 +181,7 @@ def test_a_new_auditor_does_not_inherit_the_last_ones_report():
 @pytest.mark.parametrize(
     ("signed", "words"),
     [
-        (auditable(), "can name an auditor with `atoll run audit ADDRESS"),
+        (auditable(), "can appoint an auditor with `atoll run audit ADDRESS"),
         (auditable(round={"check": False}), "because it has no checks of its averages."),
         (auditable().replace(protocol=9), "because it has protocol 9."),
         (auditable().replace(access={"steerable": False}), "because it has access.steerable = false."),

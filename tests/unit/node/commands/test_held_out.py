@@ -75,7 +75,7 @@ def test_plain_text_is_continued_and_moved_data_is_asked_for(tmp_path, monkeypat
     assert [row["prompt"] + row["reference"] in held_out for row in rows] == [True, True]
     shutil.move("data", "moved")
     assert run(["generate", "weights", "--held-out", "2"]) == 2
-    assert "name your copy with --data" in capsys.readouterr().err
+    assert "give your copy with --data" in capsys.readouterr().err
     assert questions(capsys, "--held-out", "2", "--data", "moved") == rows
     assert run(["generate", "weights", "--held-out", "1", "--data", "moved", "-n", "6"]) == 0
     titles = [line.split(":")[0] for line in capsys.readouterr().out.splitlines() if line[2:3].strip()]

@@ -170,7 +170,7 @@ def test_links_that_are_none_are_refused(text: str) -> None:
 @pytest.mark.parametrize(
     ("table", "message"),
     [
-        ({"speeds": [1, 2]}, "names 2 peers"),
+        ({"speeds": [1, 2]}, "specifies 2 peers"),
         ({"deaths": [[7, 0.1, 0.2]]}, "no peer 7"),
         ({"deaths": [[0, 0.5, 0.2]]}, "begins < ends"),
         ({"deaths": [[n, 0, 1] for n in range(4)]}, "offline for the whole run"),
@@ -257,7 +257,7 @@ def test_a_study_is_read(manifest: Manifest, tmp_path: Path) -> None:
         ('[[row]]\nname = "a"\n[row.sweep]\nlr = [1]\n', "table.key"),
         ('[[row]]\nname = "a"\n[row.sweep]\n"outer.speed" = [1]\n', "speed"),
         ('[[row]]\nname = "a"\n[[row]]\nname = "b"\nmargin = -1\n', "0 for better than"),
-        ('[[row]]\nname = "a"\nmargin = 1\n', "name one with against"),
+        ('[[row]]\nname = "a"\nmargin = 1\n', "specify one with against"),
         ("= 3", "not a TOML file"),
     ],
 )
@@ -462,7 +462,7 @@ def test_rows_have_the_wall_time_of_the_row_they_are_compared_with(manifest: Man
 @pytest.mark.parametrize(
     ("rows", "message"),
     [
-        ('[[row]]\nname = "a"\nscenario.budget = "wall"\n', "name one with against"),
+        ('[[row]]\nname = "a"\nscenario.budget = "wall"\n', "specify one with against"),
         ('[[row]]\nname = "a"\n[[row]]\nname = "b"\ntokens = 99\nscenario.budget = "wall"\n', "so does tokens = 99"),
         (
             '[scenario]\nbudget = "wall"\n[[row]]\nname = "a"\nagainst = "b"\n[[row]]\nname = "b"\n',

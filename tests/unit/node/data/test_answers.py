@@ -106,7 +106,7 @@ def test_unnamed_row_numbers_are_not_an_input(columns, tmp_path):
 def test_an_answer_that_names_no_choice_is_counted(tmp_path):
     rows = [{"query": Q, "choices": LIGHTS, "gold": n} for n in (0, 1, -1)]
     found, report = read(write(tmp_path / "rows.jsonl", rows))
-    assert (found, report.dropped) == (BOTH, {"the column gold names none of the choices": 1})
+    assert (found, report.dropped) == (BOTH, {"the column gold specifies none of the choices": 1})
 
 
 def test_the_card_of_a_hub_data_set_does_not_refuse_choices():

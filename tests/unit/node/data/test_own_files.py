@@ -118,7 +118,7 @@ def test_a_secret_that_is_named_is_used_with_a_warning(tmp_path):
     folder = put(folder_of(tmp_path, NOTES), {"example.md": PEM})
     found = survey(f"{folder}|{folder / 'example.md'}")
     assert not found.selection.skipped
-    assert "you have named a secret" in found.warnings[0]
+    assert "you have specified a secret" in found.warnings[0]
 
 
 @pytest.mark.parametrize("source", ["files", "private"])
@@ -188,7 +188,7 @@ def test_naming_a_file_is_advised_only_if_that_works(tmp_path):
         with pytest.raises(DataError, match=r"binary\); save documents as"):
             survey(path)
     put(folder, {"README.md": TEXT})
-    with pytest.raises(DataError, match=r"name a file itself .* such as .*README\.md"):
+    with pytest.raises(DataError, match=r"specify a file itself .* such as .*README\.md"):
         survey(folder)
 
 

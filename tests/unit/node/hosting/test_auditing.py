@@ -66,11 +66,12 @@ def test_the_observer_audits_a_small_run_and_keeps_its_identity_without_its_fold
 
 
 @pytest.mark.slow
-def test_a_trial_has_no_audits_until_its_organiser_opens_it(host, small, public):
-    assert "Audits: none, because only this machine can join." in host(*small).out
+@pytest.mark.parametrize("name", ["127.0.0.1", "localhost"])
+def test_a_trial_has_no_audits_until_its_organiser_opens_it(host, small, public, name):
+    assert "Audits: none, because this is a trial on one machine." in host(*small, "--public-name", name).out
     assert not Manifest.load("server/run.toml").audit.auditor
     opened = host(*public).out
-    assert "only this machine" not in opened
+    assert "a trial" not in opened
     assert f"--auditor {HostFolder(Path('server').absolute()).observer_id()}" in opened
 
 
@@ -91,7 +92,7 @@ def test_a_run_without_an_auditor_says_why_and_still_has_the_permission(host, sm
     audit = Manifest.load("server/run.toml").audit
     assert (audit.auditor, audit.remove) == ("", True)
     assert reason in said
-    assert "`atoll run audit` can name a node" in said
+    assert "`atoll run audit` can appoint a node" in said
 
 
 def test_an_observer_audits_wherever_it_has_the_memory():

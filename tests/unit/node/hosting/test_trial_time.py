@@ -19,6 +19,11 @@ def planned(**options):
 def slow_cpu(monkeypatch):
     monkeypatch.setattr(trial_time, "cpu_speed", lambda *_: 1e11)
     monkeypatch.setattr(trial_time, "device_here", lambda _: GPUS["cpu"])
+    monkeypatch.setattr(trial_time, "available_memory", lambda: 16 * 10**9)
+
+
+def test_a_machine_that_cannot_hold_two_nodes_gets_no_time(slow_cpu):
+    assert "lacks the memory for two nodes" in trial_time.predict_trial(planned(preset="1b")).describe()
 
 
 @pytest.mark.parametrize("device", ["cpu", "rtx3060"])
@@ -36,14 +41,17 @@ def test_the_time_follows_from_the_measured_speed(slow_cpu):
 @pytest.mark.parametrize("options", [{}, {"gpu": "cpu"}])
 def test_a_trial_states_its_own_time_and_no_traffic(slow_cpu, options):
     plan = planned(**options)
-    said = " ".join(" ".join(overview.host_lines(plan, trial_time.describe_trial(plan))).split())
+    said = " ".join(" ".join(overview.host_lines(plan, trial_time.predict_trial(plan))).split())
     assert "on this machine's CPU, which the nodes share: about " in said
     assert "traffic" not in said
 
 
-@pytest.mark.parametrize("options", [{"gpu": "rtx3060"}, {"tflops": 3.0}, {"step_time": "2s"}, {"preset": "demo"}])
-def test_described_machines_and_tiny_models_keep_their_plan(slow_cpu, options):
-    assert trial_time.describe_trial(planned(**options)) is None
+@pytest.mark.parametrize(
+    "options",
+    [{"gpu": "rtx3060"}, {"tflops": 3.0}, {"step_time": "2s"}, {"preset": "demo"}, {"tokens": None, "days": 1.0}],
+)
+def test_described_machines_deadlines_and_tiny_models_keep_their_plan(slow_cpu, options):
+    assert trial_time.predict_trial(planned(**options)) is None
 
 
 def test_timing_the_cpu_leaves_its_threads_as_they_were(monkeypatch):

@@ -160,7 +160,7 @@ def test_the_proxies_are_counted_and_the_trusted_ones_remembered(host, signed, m
 
 def test_the_test_of_a_tunnel_names_a_stale_variable(home, monkeypatch):
     monkeypatch.setenv("SSL_CERT_FILE", "gone.pem")
-    assert "SSL_CERT_FILE names gone.pem" in home("--public-name", f"https://127.0.0.1:{free_port()}").errors[0]
+    assert "SSL_CERT_FILE specifies gone.pem" in home("--public-name", f"https://127.0.0.1:{free_port()}").errors[0]
 
 
 @pytest.mark.parametrize("url", ["https://run.example.org/", "https://11.0.0.1:8443/", "https://[2a00::1]/"])

@@ -341,18 +341,18 @@ def test_https(page, monkeypatch):
     with pytest.raises(AddressError, match="redirects to http:"):
         read_address(url)
     monkeypatch.setenv("SSL_CERT_FILE", "key")
-    with pytest.raises(NetworkError, match=r"^SSL_CERT_FILE names key, which holds no certificate"):
+    with pytest.raises(NetworkError, match=r"^SSL_CERT_FILE specifies key, which holds no certificate"):
         read_address(url)
     monkeypatch.delenv("SSL_CERT_FILE")
     monkeypatch.setenv("SSL_CERT_DIR", "gone")
-    with pytest.raises(NetworkError, match=r"^SSL_CERT_DIR names gone, which cannot be read"):
+    with pytest.raises(NetworkError, match=r"^SSL_CERT_DIR specifies gone, which cannot be read"):
         read_address(url)
 
 
 def test_only_https_needs_the_certificates(page, monkeypatch):
     monkeypatch.setenv("SSL_CERT_FILE", "gone.pem")
     assert read_address(page.url) == ADDRESS
-    with pytest.raises(NetworkError, match=r"^SSL_CERT_FILE names gone\.pem, which cannot be read"):
+    with pytest.raises(NetworkError, match=r"^SSL_CERT_FILE specifies gone\.pem, which cannot be read"):
         read_address(page.url.replace("http", "https"))
 
 
@@ -363,7 +363,7 @@ def test_the_hub_names_the_variable_that_cuts_it_off(page, monkeypatch):
         return str(raised.value)
 
     monkeypatch.setenv("SSL_CERT_FILE", "gone.pem")
-    assert failure(FileNotFoundError(2, "No such file")).startswith("SSL_CERT_FILE names gone.pem")
+    assert failure(FileNotFoundError(2, "No such file")).startswith("SSL_CERT_FILE specifies gone.pem")
     monkeypatch.delenv("SSL_CERT_FILE")
     monkeypatch.setenv("SSL_CERT_DIR", str(Path(__file__).parent))
     assert "SSL_CERT_DIR limits this machine" in failure(httpx2.ConnectError("[SSL: CERTIFICATE_VERIFY_FAILED]"))

@@ -161,7 +161,7 @@ def test_a_node_that_loses_its_seat_queues_again_and_still_hears_a_signal(tmp_pa
     options = NodeOptions(str(ADDRESS), device="cpu", log=LogStyle.plain)
     assert run_to_end(daemon.run_node(options)) == 130
     said = capsys.readouterr().out
-    assert (said.count("lost its seat"), said.count("joins the run again")) == (1, 1)
+    assert (said.count("lost its admission"), said.count("joins the run again")) == (1, 1)
 
     errors.append(refusal_of("missing", phase.manifest, None))
     with pytest.raises(TicketRefused):

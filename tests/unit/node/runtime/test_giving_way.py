@@ -130,7 +130,7 @@ def test_an_error_of_the_driver_is_told_once_and_ends_a_pause(monkeypatch, start
         reason = look(watch, now)
         watch.tell_problems(warnings.append)
     (warning,) = warnings
-    assert (reason, "It watches the battery; name your games" in warning) == ("", True)
+    assert (reason, "It watches the battery; list your games" in warning) == ("", True)
     nvml.cards[0].error = 0  # As after sleep
     assert [bool(look(watch, now)) for now in (72, 74, 76)] == [False, False, True]
     assert nvml.starts > 1

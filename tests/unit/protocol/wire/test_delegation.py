@@ -44,7 +44,7 @@ def test_the_largest_delegated_anchor_fits():
         (delegated(owner=OTHER), "owner did not sign"),
         (delegated(by=OTHER), "delegate did not sign"),
         (delegated(run=b"x" * 32), "another run"),
-        (delegated(head=GENESIS), "names no commit"),
+        (delegated(head=GENESIS), "specifies no commit"),
         (delegated(999), "numbered outside"),
         (delegated(2001), "numbered outside"),
         (delegated()[:-1], "malformed"),

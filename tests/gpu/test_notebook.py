@@ -1,0 +1,97 @@
+"""The notebook for Kaggle and Colab. Its cells are plain Python, so they run here without a kernel."""
+
+import json
+import re
+import socket
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+import pytest
+import yaml
+
+from tests import cuda
+
+NOTEBOOK = cuda.ROOT / "examples/first_gpu_run.ipynb"
+
+
+def cells():
+    notebook = json.loads(NOTEBOOK.read_text("utf-8"))
+    return ["".join(cell["source"]) for cell in notebook["cells"] if cell["cell_type"] == "code"]
+
+
+@pytest.fixture
+def execute(tmp_path, monkeypatch, capsys):
+    """Return a function that runs all cells with other settings, and returns the report and the notebook's variables."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+
+    def execute(**settings):
+        first, *middle, last = cells()
+        exec(first, variables := {})
+        variables |= settings
+        for cell in middle:
+            exec(cell, variables)
+        log = capsys.readouterr().out
+        exec(last, variables)
+        report = capsys.readouterr().out
+        print(log, report)
+        return report, variables
+
+    return execute
+
+
+def write_archive(files, prefix):
+    with zipfile.ZipFile("atoll-main.zip", "w") as archive:
+        for file in files:
+            archive.write(cuda.ROOT / file, prefix + file)
+
+
+@pytest.mark.parametrize("prefix", ["", "atoll-main/"])
+def test_every_step_can_fail_and_the_report_still_has_no_private_details(execute, tmp_path, monkeypatch, prefix):
+    private = [str(Path.home() / "notes"), "203.0.113.7", "hf_" + "a" * 34, "ada:secret", socket.gethostname()]
+    failing = tmp_path / "python"
+    failing.write_text("#!/bin/sh\necho 'in {} at {} with {} by https://{}@example.org on {}'\nexit 3".format(*private))
+    failing.chmod(0o755)
+    monkeypatch.setattr(sys, "executable", str(failing))
+    write_archive(["src/atoll/__init__.py", "bench/finetune_data/campsite.toml"], prefix)
+
+    report, variables = execute(SIMULATED=True)
+    failed = re.findall(r"^\*\*(\w+).*FAILED", report, re.MULTILINE)
+    assert failed == ["Environment", "Installation", "Checks", "Simulated", "Training", "Chat", "Chat", "Chat"]
+    assert "in ~/notes at ADDRESS with TOKEN by https://example.org on HOST" in report
+    assert str(tmp_path) not in report
+
+    variables["ask"]("my own question")
+    exec(cells()[-1], variables)
+    assert "my own question" not in "".join(variables["report"])
+
+
+def test_without_the_source_it_says_how_to_provide_it(execute):
+    with pytest.raises(FileNotFoundError, match=r"upload atoll\.zip, or put its URL into SOURCE"):
+        execute()
+
+
+def test_it_trains_the_readmes_model_and_mentions_an_existing_form():
+    exec(cells()[0], settings := {})
+    assert f"--model {settings['MODEL']} --lora 8" in (cuda.ROOT / "README.md").read_text("utf-8")
+    forms = [yaml.safe_load(file.read_text("utf-8")) for file in cuda.ROOT.glob(".github/ISSUE_TEMPLATE/*.yml")]
+    (mentioned,) = re.findall(r"the form \*\*(.+?)\*\*", NOTEBOOK.read_text("utf-8"))
+    assert {form["name"] for form in forms} == {mentioned, "Bug"}
+
+
+@pytest.mark.long
+@pytest.mark.timeout(5400)
+@pytest.mark.skipif(bool(cuda.why_unavailable()), reason=cuda.why_unavailable())
+@pytest.mark.skipif(not (cuda.ROOT / ".git").exists(), reason="needs a git checkout")
+def test_it_runs_from_a_zip_archive_to_its_report_on_the_simulated_card(execute, tmp_path):
+    from tests.support.tiny_chat import write_chat_model
+
+    write_chat_model(tmp_path / "model")
+    listed = subprocess.run(["git", "ls-files", "-z"], cwd=cuda.ROOT, capture_output=True, text=True, check=True)
+    write_archive(listed.stdout.split("\0")[:-1], "atoll-main/")
+    report, _ = execute(SIMULATED=True, MODEL=str(tmp_path / "model"), EPOCHS=1)
+    assert "FAILED" not in report
+    assert "| Two nodes | ok |" in report
+    assert len(re.findall(r"^\*\*Chat.*\(ok", report, re.MULTILINE)) == 3
