@@ -27,5 +27,3 @@ body:
       label: The output of `atoll doctor`
       description: It has the versions and the hardware. If it does not start, give `atoll --version` and your system.
       render: text
-    validations:
-      required: true

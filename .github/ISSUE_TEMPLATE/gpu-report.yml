@@ -18,7 +18,7 @@ body:
     id: report
     attributes:
       label: The report
-      description: Paste the output of the notebook's last cell, or the table of `make test-gpu` with the two lines above it.
+      description: Paste the output of the notebook's last cell, or the table of `make test-gpu` with the two lines above it. If neither got that far, paste the error.
     validations:
       required: true
   - type: textarea

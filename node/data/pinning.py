@@ -293,7 +293,7 @@ def open_index(
             f"the training data differs from the run's: {config.count} files are pinned, and {config.path} has "
             f"{len(survey.index.files)} that give another hash; get the organiser's files with the same names and "
             "--val-data, or ask the organiser to put the manifest's .files folder next to it, so that the difference "
-            "can be specified"
+            "can be shown"
         )
     if not is_local:
         return survey.index, None

@@ -132,7 +132,7 @@ def completed(page: str, known: RunAddress, shown: ShownRun) -> ShownRun:
         return shown
     new_servers = [peer for peer in address.peer_ids if peer not in known.peer_ids]
     if new_servers:
-        print_warning(f"{page} specifies servers that it did not specify before: {', '.join(new_servers)}")
+        print_warning(f"{page} lists servers that it did not list before: {', '.join(new_servers)}")
     # A page withdraws an invitation that is used up, although this peer has one of its uses.
     invitation = address.invitation or known.invitation
     return ShownRun(RunAddress(address.run_id, address.peers, invitation), shown.has_tickets)

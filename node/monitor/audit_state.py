@@ -46,7 +46,7 @@ def describe_named(rows: Sequence[Mapping[str, Any]]) -> list[str]:
     """Return the result of :func:`named_rows` as lines of text."""
     lines = []
     for row in rows:
-        outcome = f"{'removed' if row['removed'] else 'named'} for failed audits, after {row['passed']} passed"
+        outcome = f"{'removed' if row['removed'] else 'flagged'} for failed audits, after {row['passed']} passed"
         lines.append("  ".join(filter(None, (row["peer"], row["name"], outcome))))
         lines += [f"    {failure}" for failure in row["failures"]]
     return lines

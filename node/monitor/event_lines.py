@@ -144,7 +144,7 @@ def _describe_place(event: dict[str, Any]) -> str:
     place = f"place {event.get('place')} of {event.get('length')}" if event.get("place") else "no place in line yet"
     seconds = event.get("seconds")
     wait = f"perhaps {format_duration(max(round(seconds), 60))}" if seconds else "no estimate yet"
-    return f"waiting for admission ({place}, {wait}): {event.get('reason')}. This node then starts by itself"
+    return f"waiting for admission ({place}, {wait}): {event.get('reason')}. This node will start by itself"
 
 
 def _describe_audit(event: dict[str, Any], of: Any) -> str | None:

@@ -393,7 +393,7 @@ class TicketAdmission(Admission):
                 self._wants_badge = False  # No server answers, and a member needs none to go on.
                 return
             if self._transport.now() >= ends:
-                why = "; ".join(reasons.values()) or "the organiser has removed those that it specifies"
+                why = "; ".join(reasons.values()) or "the organiser has removed those that it lists"
                 raise NetworkError(
                     f"no bootstrap peer checked the ticket within {timeout:g} s: {why}. "
                     "One of them must be running when a ticket is first used"

@@ -23,7 +23,7 @@ def cells():
 
 @pytest.fixture
 def execute(tmp_path, monkeypatch, capsys):
-    """Return a function that runs all cells with other settings, and returns the report and the notebook's variables."""
+    """Return a function that runs all cells with other settings, and returns the report and the variables."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
 
@@ -68,6 +68,23 @@ def test_every_step_can_fail_and_the_report_still_has_no_private_details(execute
     assert "my own question" not in "".join(variables["report"])
 
 
+@pytest.mark.parametrize(
+    ("card", "build"),
+    [("Tesla T4, 7.5, 580.82.07", None), ("Tesla T4, 7.5, 550.54.15", "+cu126"), ("Tesla P100, 6.0, 580.1", "+cu126")],
+)
+def test_an_old_card_or_driver_gets_the_build_for_cuda_12(execute, tmp_path, monkeypatch, card, build):
+    for program, script in {"nvidia-smi": f"echo '{card}'", "python": 'echo "$@"'}.items():
+        (tmp_path / program).write_text(f"#!/bin/sh\n{script}")
+        (tmp_path / program).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
+    write_archive(["src/atoll/__init__.py", "bench/finetune_data/campsite.toml", "constraints.txt"], "")
+    report, variables = execute()
+    assert card in report
+    installed = variables["results"].get("PyTorch for CUDA 12")
+    assert (installed and re.search(r" torch==[\d.]+(\S*) --extra-index-url ", installed["lines"][0])[1]) == build
+
+
 def test_without_the_source_it_says_how_to_provide_it(execute):
     with pytest.raises(FileNotFoundError, match=r"upload atoll\.zip, or put its URL into SOURCE"):
         execute()
@@ -89,8 +106,8 @@ def test_it_runs_from_a_zip_archive_to_its_report_on_the_simulated_card(execute,
     from tests.support.tiny_chat import write_chat_model
 
     write_chat_model(tmp_path / "model")
-    listed = subprocess.run(["git", "ls-files", "-z"], cwd=cuda.ROOT, capture_output=True, text=True, check=True)
-    write_archive(listed.stdout.split("\0")[:-1], "atoll-main/")
+    archive = ["git", "archive", "--prefix=atoll-main/", "--output", tmp_path / "atoll-main.zip", "HEAD"]
+    subprocess.run(archive, cwd=cuda.ROOT, check=True)
     report, _ = execute(SIMULATED=True, MODEL=str(tmp_path / "model"), EPOCHS=1)
     assert "FAILED" not in report
     assert "| Two nodes | ok |" in report
