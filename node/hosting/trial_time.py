@@ -52,11 +52,12 @@ def _on_one_device(found: Prediction, device: Gpu) -> Prediction:
     The organiser may start fewer nodes than are planned, so the memory is divided only among the fewest that train.
     """
     job = replace(found.job, rtt=0.0, relay=math.inf, helper=0.0, mtbf=math.inf)
-    ram = available_memory()
+    ram: int | None = int(available_memory() / FEWEST_NODES)
     if device.name == "cpu":
         shape = job.shape
         speed = cpu_speed(found.settings.batch * computed_tokens(shape), shape.width, shape.ffn)
-        device = replace(device, tflops=speed / 1e12, gigabytes=ram / 2**30)
+        device = replace(device, tflops=speed / 1e12, gigabytes=available_memory() / 2**30)
+        ram = None  # It is the device's memory, which a node fills with as large a pass as fits.
         job = replace(job, mfu=CPU_EFFICIENCY, is_mfu_fixed=True)
     share = replace(
         device,
@@ -65,7 +66,7 @@ def _on_one_device(found: Prediction, device: Gpu) -> Prediction:
         gigabytes=device.gigabytes / FEWEST_NODES,
     )
     machines = tuple(
-        replace(kind, gpu=share, ram=ram // FEWEST_NODES, up=LOOPBACK_RATE, down=LOOPBACK_RATE, is_behind_nat=False)
+        replace(kind, gpu=share, ram=ram, up=LOOPBACK_RATE, down=LOOPBACK_RATE, is_behind_nat=False)
         for kind in job.machines
     )
     return predict(replace(job, machines=machines), found.settings)

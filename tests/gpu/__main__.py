@@ -100,7 +100,7 @@ def _end(process: subprocess.Popen) -> None:
 
 def _outcome(code: int, report: Path) -> tuple[str, str]:
     cases = list(ElementTree.parse(report).iter("testcase")) if report.exists() else []
-    details = [found.get("value", "") for case in cases for found in case.iter("property")]
+    details = [found.get("value", "") for case in cases for found in case.iterfind(".//property[@name='detail']")]
     for kind in ("skipped", "failure", "error"):
         details += [found.get("message", "")[:200] for case in cases for found in case.iter(kind)]
     if code or not cases:

@@ -24,6 +24,7 @@ def slow_cpu(monkeypatch):
 
 def test_a_machine_that_cannot_hold_two_nodes_gets_no_time(slow_cpu):
     assert "lacks the memory for two nodes" in trial_time.predict_trial(planned(preset="1b")).describe()
+    assert "which the nodes share" in trial_time.predict_trial(planned(preset="60m", batch=64)).describe()
 
 
 @pytest.mark.parametrize("device", ["cpu", "rtx3060"])

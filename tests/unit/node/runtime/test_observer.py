@@ -110,6 +110,7 @@ def test_an_observer_waits_for_a_setting_the_model_and_the_data_in_turn(monkeypa
         "open_data": failing_once(DataUnavailable("deleted")),
         "follow": lambda session, run_phase, on_idle: run_phase(),
         "RunAddress": SimpleNamespace(parse=lambda text: SimpleNamespace(peer_ids=[])),
+        "prepare": lambda *_: None,
         "score_phase": note,
     }
     for name, value in replaced.items():
@@ -119,6 +120,7 @@ def test_an_observer_waits_for_a_setting_the_model_and_the_data_in_turn(monkeypa
     admission = SimpleNamespace(check=lambda: None)
     session: Any = SimpleNamespace(
         manifest=SimpleNamespace(data={}, phase=1), data=None, steering=object(), phases=None, bootstrap=list,
+        folder=None,
         store=SimpleNamespace(seen=GENESIS), event=lambda kind, **fields: kind == "rest" and events.append(fields),
         transport=SimpleNamespace(admission=admission, bytes_sent=0, bytes_received=0, contacts=list),
     )  # fmt: skip
