@@ -32,8 +32,12 @@ CONDUCTS = ("noise", "noise, 8 times the tokens", "last average", "near-copy", "
 """The ways to cheat that the targets name. There are also ``lazy, N times``, in which the member claims that much."""
 
 
+def signer_of(name):
+    return BOOTSTRAP if name == "server" else Ed25519Signer.from_seed(blake3(name.encode()).digest())
+
+
 def peer_id(name):
-    return Ed25519Signer.from_seed(blake3(name.encode()).digest()).peer_id
+    return signer_of(name).peer_id
 
 
 def audited(manifest, auditor="auditor", *, remove=True):
@@ -97,7 +101,8 @@ class AuditedSwarm(Swarm):
     async def joining(self, name, transport):
         role, disk = ("bootstrap", self.server_disk) if name == "server" else ("member", self.disks[name])
         has_tickets = self.manifest.access.has_tickets
-        signer = BOOTSTRAP if name == "server" and has_tickets else FastSigner(transport.peer_id)
+        # Tickets need real signatures, and a real signer rejects those of a fast one.
+        signer = signer_of(name) if has_tickets else FastSigner(transport.peer_id)
         log, disks = PhaseLog(self.manifest, signer), Subfolders(disk, self.files.setdefault(name, MemoryFile()))
         arguments = log, role, [BOOTSTRAP.peer_id], disks, partial(self._note, name), self.application_of(name)
         async with contextlib.AsyncExitStack() as stack:
