@@ -12,7 +12,7 @@ from atoll.node.organiser.drafts.scaling import SMALL
 from atoll.node.planning.machines import GPUS, Gpu
 from atoll.node.planning.overview import Trial
 from atoll.node.planning.planner import Plan
-from atoll.node.planning.prediction import Prediction, predict
+from atoll.node.planning.prediction import Prediction, needs_of, predict
 from atoll.node.sizing.step_time import computed_tokens
 from atoll.protocol.base.host_limits import available_memory, pool_threads
 
@@ -52,12 +52,12 @@ def _on_one_device(found: Prediction, device: Gpu) -> Prediction:
     The organiser may start fewer nodes than are planned, so the memory is divided only among the fewest that train.
     """
     job = replace(found.job, rtt=0.0, relay=math.inf, helper=0.0, mtbf=math.inf)
-    ram: int | None = int(available_memory() / FEWEST_NODES)
+    ram = available_memory()
     if device.name == "cpu":
         shape = job.shape
         speed = cpu_speed(found.settings.batch * computed_tokens(shape), shape.width, shape.ffn)
-        device = replace(device, tflops=speed / 1e12, gigabytes=available_memory() / 2**30)
-        ram = None  # It is the device's memory, which a node fills with as large a pass as fits.
+        for_training = max(ram - FEWEST_NODES * _ram_beside_training(found), 0)
+        device = replace(device, tflops=speed / 1e12, gigabytes=for_training / 2**30)
         job = replace(job, mfu=CPU_EFFICIENCY, is_mfu_fixed=True)
     share = replace(
         device,
@@ -65,11 +65,18 @@ def _on_one_device(found: Prediction, device: Gpu) -> Prediction:
         bandwidth=device.bandwidth / job.gpus,
         gigabytes=device.gigabytes / FEWEST_NODES,
     )
+    ram_of_node = None if device.name == "cpu" else int(ram / FEWEST_NODES)  # A CPU's share counts its RAM already.
     machines = tuple(
-        replace(kind, gpu=share, ram=ram, up=LOOPBACK_RATE, down=LOOPBACK_RATE, is_behind_nat=False)
+        replace(kind, gpu=share, ram=ram_of_node, up=LOOPBACK_RATE, down=LOOPBACK_RATE, is_behind_nat=False)
         for kind in job.machines
     )
     return predict(replace(job, machines=machines), found.settings)
+
+
+def _ram_beside_training(found: Prediction) -> int:
+    """Return the bytes that a node on a CPU needs in addition to what a GPU would hold."""
+    needs = needs_of(found.job, found.settings, replace(found.job.machines[0], gpu=GPUS["cpu"], gpus=1))
+    return needs.ram - needs.device.memory.total
 
 
 def cpu_speed(tokens: int, width: int, ffn: int) -> float:
@@ -80,7 +87,8 @@ def cpu_speed(tokens: int, width: int, ffn: int) -> float:
     import torch
 
     tokens, width, ffn = (min(side, MAX_SIDE) for side in (tokens, width, ffn))
-    inputs, weights = torch.randn(tokens, width), torch.randn(ffn, width)
+    inputs = torch.randn(tokens, width)
+    weights = torch.randn(ffn, width)
 
     def speed_of_core(_: int) -> float:
         torch.set_num_threads(1)
@@ -91,7 +99,8 @@ def cpu_speed(tokens: int, width: int, ffn: int) -> float:
             seconds.append(time.monotonic() - began)
         return 4 * tokens * width * ffn / statistics.median(seconds)
 
-    threads, cores = torch.get_num_threads(), pool_threads()
+    threads = torch.get_num_threads()
+    cores = pool_threads()
     try:
         with ThreadPoolExecutor(cores) as pool:
             return sum(pool.map(speed_of_core, range(cores)))

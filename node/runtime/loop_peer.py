@@ -139,10 +139,10 @@ class LoopPeer:
         spec.inventory.check(request.inventory)
         if spec.parameters != manifest.state.parameters:
             raise ConfigError(f"the manifest of the run {manifest.name} does not match its list of tensors")
-        is_first = await aside(partial(has_to_compile, session.folder, manifest))
+        is_first = await aside(partial(has_to_compile, session.folder, manifest=manifest))
         reason = {"reason": "it is compiling its kernels, once on this machine"} if is_first else {}
         session.event("state", state="starting", **reason)
-        await aside(partial(prepare, session.folder, manifest))
+        await aside(partial(prepare, session.folder, manifest=manifest))
         frozen = spec.frozen_file()
         memory = _enlarged(self._memory, sum(map(math.prod, spec.inventory.averaged.values())))
         self._send(

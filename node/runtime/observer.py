@@ -85,7 +85,7 @@ class _Observer:
         async with AsyncExitStack() as stack:
             with self._waiting_for(Lack.MODEL):
                 await stack.enter_async_context(open_chains(session, bootstrap, options.timeout))
-            await aside(partial(prepare, session.folder, session.manifest))
+            await aside(partial(prepare, session.folder, manifest=session.manifest))
             if self._is_first and not options.every:
                 started(session, options.name, "cpu")
             elif options.every and session.manifest.data != self._evaluated:
@@ -175,7 +175,7 @@ class _Observer:
     async def _start_evaluator(self) -> Any:
         session, options = self._session, self._options
         session.event("preparing", task="evaluator")
-        await aside(partial(prepare, session.folder, session.manifest))
+        await aside(partial(prepare, session.folder, manifest=session.manifest))
         evaluator = await aside(partial(_evaluator, session, options))
         if self._is_first:
             started(session, options.name, options.device)

@@ -114,7 +114,7 @@ async def download_weights(
         needs_data=False, role="guest", is_observer=True,
     )  # fmt: skip
     async with start_session(options) as session:
-        await aside(partial(prepare, session.folder, session.manifest))
+        await aside(partial(prepare, session.folder, manifest=session.manifest))
         bootstrap = RunAddress.parse(address).peer_ids
         progressed_at = time.monotonic()
 

@@ -254,9 +254,9 @@ class TrainingNode:
             if feed.fault is not None:  # The feed keeps trying, and a trainer would only occupy the device.
                 raise obstacle_of(feed.fault, whole, Lack.DATA)
         compiling = {"reason": "compiling kernels, which happens once per machine and codec"}
-        must_compile = await aside(partial(has_to_compile, whole.folder, whole.manifest))
+        must_compile = await aside(partial(has_to_compile, whole.folder, manifest=whole.manifest))
         whole.event("state", state="starting", **compiling if must_compile else {})
-        prepared = asyncio.create_task(aside(partial(prepare, whole.folder, whole.manifest)))
+        prepared = asyncio.create_task(aside(partial(prepare, whole.folder, manifest=whole.manifest)))
         stack.callback(prepared.cancel)
         start = partial(
             self._start_trainer,

@@ -236,7 +236,7 @@ def test_on_checkpoint_gets_a_credited_model_after_a_change_and_at_a_stop(make_r
         await run.start_from("stop", (await run.points()).bases)
         await observing
 
-    monkeypatch.setattr(observer, "prepare", lambda *_: None)
+    monkeypatch.setattr(observer, "prepare", lambda *_, **__: None)
     monkeypatch.setattr(peer_runner, "on_signals", lambda stop: contextlib.nullcontext())
     for module in (observer, divergence):
         monkeypatch.setattr(module, "aside", credit_keeper.aside)

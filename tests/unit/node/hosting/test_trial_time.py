@@ -22,7 +22,8 @@ def slow_cpu(monkeypatch):
     monkeypatch.setattr(trial_time, "available_memory", lambda: 16 * 10**9)
 
 
-def test_a_machine_that_cannot_hold_two_nodes_gets_no_time(slow_cpu):
+def test_a_machine_that_cannot_hold_two_nodes_gets_no_time(slow_cpu, monkeypatch):
+    monkeypatch.setattr(trial_time, "available_memory", lambda: 22 * 10**9)
     assert "lacks the memory for two nodes" in trial_time.predict_trial(planned(preset="1b")).describe()
     assert "which the nodes share" in trial_time.predict_trial(planned(preset="60m", batch=64)).describe()
 

@@ -362,7 +362,7 @@ def test_a_stage_gets_the_trainer_options_and_starts_again_when_its_trainer_is_l
 
     monkeypatch.setattr(stage_node, "StageProcess", Trainer)
     monkeypatch.setattr(training_node, "check_resources", check)
-    monkeypatch.setattr(training_node, "prepare", lambda *_: None)
+    monkeypatch.setattr(training_node, "prepare", lambda *_, **__: None)
     address = RunAddress(run.manifest.run_id, [f"/ip4/127.0.0.1/tcp/9/p2p/{Ed25519Signer.generate().peer_id}"])
     options = NodeOptions(str(address), run.folder, stage=1, compile=True, device_memory=2**31)
 

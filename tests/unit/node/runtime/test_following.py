@@ -93,7 +93,7 @@ def live(first, tmp_path, monkeypatch):
 
     for module in ("training_node", "model_download"):
         monkeypatch.setattr(f"atoll.node.runtime.{module}.aside", inline)
-    monkeypatch.setattr("atoll.node.runtime.training_node.prepare", lambda *_: None)
+    monkeypatch.setattr("atoll.node.runtime.training_node.prepare", lambda *_, **__: None)
     monkeypatch.setattr("atoll.node.runtime.session_phases.on_signals", lambda stop: contextlib.nullcontext())
     monkeypatch.setattr("atoll.node.runtime.session_phases.open_feed", lambda *_: contextlib.nullcontext())
     monkeypatch.setattr("atoll.node.runtime.session_phases.gc.collect", lambda: None)

@@ -40,22 +40,29 @@ def compiled(tmp_path, monkeypatch):
 def test_only_a_small_model_skips_the_compiler_and_none_the_self_test(compiled, monkeypatch, manifest, compiles):
     tests = []
     monkeypatch.setattr("atoll.protocol.diloco.selftest.self_test", lambda: tests.append(len(compiled)))
-    assert preflight.has_to_compile(None, manifest) == compiles
-    preflight.prepare(None, manifest)
+    assert preflight.has_to_compile(manifest=manifest) == compiles
+    preflight.prepare(manifest=manifest)
     assert tests == [int(compiles)]
 
 
 def test_a_run_compiles_only_its_codec_and_a_later_phase_adds_its_own(compiled):
     for codec in ("int4", "int4", "int2", "int4"):
-        preflight.prepare(None, run(codec=codec))
+        preflight.prepare(manifest=run(codec=codec))
     first, second = compiled
     assert "int4_encode" in first
     assert not first & {"int8_encode", "int2_encode", "sparse_encode", "orthonormal"}
     assert second == first | kernels.family("int2")
 
 
+@pytest.mark.parametrize(("parameters", "expected"), [(270_816, []), (1_000_000, [kernels.ALL])])
+def test_the_released_argument_still_gives_the_size(compiled, parameters, expected):
+    assert preflight.has_to_compile(None, parameters) == bool(expected)
+    preflight.prepare(parameters=parameters)
+    assert compiled == expected
+
+
 def test_stages_also_compile_the_codec_of_their_activations(compiled):
-    preflight.prepare(None, run(codec="int2", stages=2))
+    preflight.prepare(manifest=run(codec="int2", stages=2))
     assert {"int2_encode", "int8_encode"} <= compiled[0]
 
 
@@ -86,12 +93,12 @@ def test_every_kernel_belongs_to_some_run():
 
 def test_a_node_waits_for_another_that_is_compiling_but_not_for_ever(compiled, monkeypatch):
     lock = FileLock(preflight._cache() / "lock")
-    waiting = threading.Thread(target=preflight.prepare, args=(None, run()))
+    waiting = threading.Thread(target=preflight.prepare, kwargs={"manifest": run()})
     waiting.start()
     time.sleep(0.5)
     assert not compiled
     monkeypatch.setattr(preflight, "LONGEST_WAIT", 0.0)
-    preflight.prepare(None, run(codec="int2"))
+    preflight.prepare(manifest=run(codec="int2"))
     assert len(compiled) == 1
     lock.close()
     waiting.join()
@@ -105,9 +112,9 @@ def test_kernels_are_cached_in_the_state_folder_if_the_home_folder_is_unwritable
     (cache,) = (tmp_path / "state/kernels").iterdir()
     kernels.compile_kernels(cache=True, cache_dir=cache, names=["outer_sgd"])
     assert kernels.is_cached(["outer_sgd"], cache)
-    assert preflight.has_to_compile(tmp_path / "state", run())
-    monkeypatch.setattr(preflight, "_kernels_of", lambda _: {"outer_sgd"})
-    assert not preflight.has_to_compile(tmp_path / "state", run())
+    assert preflight.has_to_compile(tmp_path / "state", manifest=run())
+    monkeypatch.setattr(preflight, "_kernels_of", lambda *_: {"outer_sgd"})
+    assert not preflight.has_to_compile(tmp_path / "state", manifest=run())
 
 
 def test_compiling_without_a_cache_needs_no_writable_folder(tmp_path, monkeypatch):

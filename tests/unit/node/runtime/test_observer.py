@@ -110,7 +110,7 @@ def test_an_observer_waits_for_a_setting_the_model_and_the_data_in_turn(monkeypa
         "open_data": failing_once(DataUnavailable("deleted")),
         "follow": lambda session, run_phase, on_idle: run_phase(),
         "RunAddress": SimpleNamespace(parse=lambda text: SimpleNamespace(peer_ids=[])),
-        "prepare": lambda *_: None,
+        "prepare": lambda *_, **__: None,
         "score_phase": note,
     }
     for name, value in replaced.items():
