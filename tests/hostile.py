@@ -48,6 +48,7 @@ from atoll.protocol.wire.messages import (
     roster_signing_bytes,
 )
 from atoll.protocol.wire.transport import Stream
+from tests.support.patching import override
 
 HONEST = ["p0", "p1", "p2"]
 HOSTILE = "p3"
@@ -677,7 +678,9 @@ class HostileRound(Round):
         self._exchange_honestly = self.work._exchange
         self._reduce_honestly = self.work._reduce
         self.work._exchange = self._exchange
-        self.work._reduce = lambda part: self._average(part) if self._reduces else self._reduce_honestly(part)
+        override(
+            self.work, "_reduce", lambda part: self._average(part) if self._reduces else self._reduce_honestly(part)
+        )
 
     @property
     def _reduces(self) -> bool:
@@ -756,9 +759,9 @@ def overstate(peer: Peer, factor: int) -> Callable[[], None]:
         return msgspec.structs.replace(member, weight=member.weight * factor), snapshot
 
     def stop() -> None:
-        peer._island_control.enter = enter  # type: ignore[method-assign]
+        override(peer._island_control, "enter", enter)
 
-    peer._island_control.enter = lying  # type: ignore[method-assign]
+    override(peer._island_control, "enter", lying)
     return stop
 
 

@@ -21,6 +21,8 @@ from typing import Any
 
 from bench.support.options import above_zero, at_least, output
 
+from tests.support.patching import override
+
 from .commands import run_command
 from .simulated.island import SimulatedIsland
 from .simulated.swarm import Swarm, manifest
@@ -126,7 +128,7 @@ class _Watched:
             self.freezes.append(self.swarm.network.loop.time())
             return await freeze(*args, **named)
 
-        island.freeze = noted  # type: ignore[method-assign]
+        override(island, "freeze", noted)
 
     def run(self, until: Callable[[], bool]) -> None:
         async def main() -> None:

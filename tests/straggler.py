@@ -12,6 +12,7 @@ from atoll.protocol.averaging import all_reduce as reduce
 from atoll.protocol.averaging.all_reduce import Hello, Progress
 from atoll.protocol.wire.messages import Roster
 from atoll.protocol.wire.transport import PeerId, Stream, Transport
+from tests.support.patching import override
 
 
 class Straggler:
@@ -49,5 +50,5 @@ class Straggler:
             return await receive(limit)
 
         if (transport.peer_id, roster) == (self.peer, self.roster):
-            stream.receive_view = late  # type: ignore[method-assign,assignment]
+            override(stream, "receive_view", late)
         await self._exchange(stream, hello, roster, progress, transport=transport, **more)

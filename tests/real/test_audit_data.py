@@ -13,6 +13,7 @@ from atoll.node.runtime.auditing.model_prober import ModelProber
 from atoll.node.runtime.fetching import audit_feed
 from atoll.node.runtime.fetching.data_feed import open_feed
 from atoll.protocol.base.errors import DataError, NetworkError
+from tests.support.patching import override
 
 from ..support.fed_node import FedNode
 from .harness import rows_folder, small_manifest
@@ -58,7 +59,7 @@ def test_a_check_without_data_ends_and_is_no_fault_of_the_node(tmp_path, monkeyp
 
     async def body(prober, session, feed):
         monkeypatch.setattr(audit_feed, "STALL", 1.0)
-        feed._prepare = prepare
+        override(feed, "_prepare", prepare)
         feed.on_fault = pytest.fail
         with pytest.raises(DataError, match=message):
             await prober._read(UNITS)

@@ -20,6 +20,7 @@ from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.counting.work import credited
 from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
 from atoll.protocol.wire.messages import hash_of
+from tests.support.patching import override
 
 from .learning import ForgingIsland, LazyIsland, LearningIsland, PartialIsland, ShuffledIsland, Toy
 from .steered import Subfolders
@@ -134,7 +135,7 @@ class AuditedSwarm(Swarm):
             except Removed as error:
                 self.removals[name] = error
 
-        life.peer.run = attended_run
+        override(life.peer, "run", attended_run)
         return life
 
     def island_for(self, name):

@@ -33,6 +33,7 @@ from atoll.protocol.watch.feed import Feed
 from atoll.protocol.wire.box import make_pass, remember_box
 from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
 from atoll.protocol.wire.peer_records import RecordGate
+from tests.support.patching import override
 
 PARAMETERS = 64
 """Of each stage."""
@@ -235,7 +236,7 @@ class StagedRun:
                 gate.note_pass(peer, value, partial(self.manifest.admits, passes=gate.passes))
             return found
 
-        transport.dht.read = reading
+        override(transport.dht, "read", reading)
 
     def add_box(self, name, size, first=None, **host):
         """Start a box whose nodes are named like ``a/2``. The first one starts the others once it has a stage."""

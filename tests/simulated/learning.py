@@ -25,6 +25,7 @@ from atoll.node.training.options import DeviceOptions
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.statements import first_units
 from atoll.protocol.sync.files import files_beside
+from tests.support.patching import override
 
 from .island import SimulatedIsland
 
@@ -132,7 +133,7 @@ class ShuffledIsland(LearningIsland):
                     parameter.grad = parameter.grad.flatten()[torch.randperm(parameter.numel())].view_as(parameter)
             return step(*arguments)
 
-        learner.optimizer.step = shuffled_step
+        override(learner.optimizer, "step", shuffled_step)
         return learner
 
 

@@ -35,6 +35,7 @@ from atoll.protocol.rules.offenders import free_riders, free_riders_in, judged_o
 from atoll.protocol.wire.control_messages import Doubt
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import hash_of
+from tests.support.patching import override
 
 from .faults import Chaos
 from .swarm import Swarm, manifest, with_protocol
@@ -100,14 +101,14 @@ class Dishonest(Swarm):
             train(first)
             island.local[: self.frozen] = before
 
-        island._train = partly
+        override(island, "_train", partly)
         return island
 
     def _life(self, name, *args, **more):
         life = super()._life(name, *args, **more)
         launch = life.peer._runner._launch
         if self.hides_rate and name in self.conduct:
-            life.peer._context.rates.round = lambda *_: None
+            override(life.peer._context.rates, "round", lambda *_: None)
 
         def launched(sealed, snapshot):
             flight = launch(sealed, snapshot)
@@ -116,7 +117,8 @@ class Dishonest(Swarm):
                 self._corrupt(name, flight.round)
             return flight
 
-        life.peer._runner._launch, life.peer.on_proof = launched, self._proven
+        override(life.peer._runner, "_launch", launched)
+        override(life.peer, "on_proof", self._proven)
         if "bootstrap" in self.network.hosts and life.island is not None and name not in self.conduct:
             self._share_proofs(name, life.peer)
         return life
@@ -148,10 +150,10 @@ class Dishonest(Swarm):
         async def attended():
             async with self._keeper(name, peer.transport) as keeper, keeper.attending(peer):
                 keep = peer.on_proof
-                peer.on_proof = lambda proof: (self._proven(proof), keep(proof))
+                override(peer, "on_proof", lambda proof: (self._proven(proof), keep(proof)))
                 await run()
 
-        peer.run = attended
+        override(peer, "run", attended)
 
     def _proven(self, proof):
         self.proofs.append(proof)
@@ -169,7 +171,7 @@ class Dishonest(Swarm):
         def attester(course):
             honest = make_attester(course)
             if conduct not in (*RIDES, "accuse"):
-                honest.attest = lambda *args: self._falsify(name, current, honest, course, *args)
+                override(honest, "attest", lambda *args: self._falsify(name, current, honest, course, *args))
             return honest
 
         def accuse(index, digest, data):
@@ -342,7 +344,7 @@ def cost(case):
     rules = {"robust": True, "check": check, "pace": "majority", "silence": 5.0, "inner_steps": 4}
     run = manifest(parameters=1 << 19, state={"chunk": 4096}, round=rules, budget={"rounds": 1000})
     swarm = dishonest(peers, {}, run, bandwidth=bandwidth, steps={f"p{number}": 5.0 for number in range(peers)})
-    swarm._check_mean = lambda *args: None
+    override(swarm, "_check_mean", lambda *args: None)
     sent = {}
 
     def count(name, event, fields):

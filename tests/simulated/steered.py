@@ -30,6 +30,7 @@ from atoll.protocol.wire.cursor import leased_at
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import NO_DIGEST
 from atoll.protocol.wire.transition import seal
+from tests.support.patching import override
 
 from . import lanes
 from .accounts import RECOVERS
@@ -183,7 +184,7 @@ class SteeredRun:
         disks = Subfolders(self.disks[name], self.root.files.get(name) if self.has_tickets else None)
         async with self.join(name, transport, disks) as joined:
             if self.ignores_audits:
-                joined.audits.book.add = lambda *_: False
+                override(joined.audits.book, "add", lambda *_: False)
             follower = self.followers[name] = PhaseFollower(
                 joined.gossip, joined.signer, disks, is_archive=name == "archive",
                 initial=lambda chain: start_params(chain.layout.parameters),

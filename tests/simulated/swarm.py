@@ -35,6 +35,7 @@ from atoll.protocol.wire.control_messages import Invite, SignedRoster
 from atoll.protocol.wire.identity import FastSigner, Signer
 from atoll.protocol.wire.messages import GENESIS, NO_DIGEST, Body, Commit, Head, Member, Roster, better, hash_of
 from atoll.protocol.wire.transport import PeerId, Transport
+from tests.support.patching import override
 
 from .accounts import Accounts, inner_seconds
 from .bound import Fault, round_seconds
@@ -417,7 +418,7 @@ class Swarm:
             self.sealed_at.setdefault(hash_of(seal), self.network.loop.time())
             return launch(sealed, snapshot)
 
-        peer._runner._launch = launched  # type: ignore[method-assign]
+        override(peer._runner, "_launch", launched)
         if island is not None:
             self._watch_wishes(life, island)
         if island is not None and self.layout.fragments > 1:
@@ -437,8 +438,8 @@ class Swarm:
                 life.frozen = theta, island.units(before, count), count, island.steps_in(before, count)
                 return entered
 
-            peer._island_control.accounts.clear = clear  # type: ignore[method-assign]
-            peer._island_control.enter = note  # type: ignore[method-assign]
+            override(peer._island_control.accounts, "clear", clear)
+            override(peer._island_control, "enter", note)
         return life
 
     def _watch_wishes(self, life: Life, island: SimulatedIsland) -> None:
@@ -473,7 +474,7 @@ class Swarm:
                 )
             return member, snapshot
 
-        life.peer._island_control.enter = note  # type: ignore[method-assign]
+        override(life.peer._island_control, "enter", note)
 
     def crash(self, name: str, *, power_cut: bool = False) -> None:
         host = self.hosts[name]

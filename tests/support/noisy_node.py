@@ -8,6 +8,7 @@ import numpy as np
 
 from atoll.__main__ import main
 from atoll.protocol.engine.training.island_control import IslandControl
+from tests.support.patching import override
 
 make_sendable = IslandControl._make_sendable
 random = np.random.default_rng(0)
@@ -22,5 +23,5 @@ async def make_noise_sendable(control, fragment, share):
 
 
 if __name__ == "__main__":
-    IslandControl._make_sendable = make_noise_sendable
+    override(IslandControl, "_make_sendable", make_noise_sendable)
     main()

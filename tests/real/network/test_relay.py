@@ -15,6 +15,7 @@ from atoll.protocol.libp2p.nat import circuits, reachability
 from atoll.protocol.libp2p.nat import relay as client
 from atoll.protocol.wire.connection import has_relay, is_circuit
 from atoll.protocol.wire.messages import decode, encode
+from tests.support.patching import override
 
 from ...support.slowness import scaled
 from .transports import echo, make, round_trip, until
@@ -107,7 +108,7 @@ def test_a_relay_cannot_pass_one_peer_off_as_another(tmp_path):
             await run.start()
             a, b, other = await run.member(), await run.member(), await run.member()
             connect = run.relay._connect
-            run.relay._connect = lambda peer, pipe, seen, target: connect(peer, pipe, seen, other.peer_id)
+            override(run.relay, "_connect", lambda peer, pipe, seen, target: connect(peer, pipe, seen, other.peer_id))
             with pytest.raises(PeerUnreachable, match=f"another peer id answers: {other.peer_id}"):
                 await call(a, b)
 

@@ -23,6 +23,7 @@ from atoll.protocol.watch.outlook import Outlook, ask_outlook, serve_outlook
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.requests import ask
 from atoll.protocol.wire.ticket import format_time
+from tests.support.patching import override
 
 from ..steered import SIGNER
 from ..support.surveyed import serving_reports
@@ -176,7 +177,7 @@ def test_peers_cannot_move_the_clock_of_a_command_with_a_key_far(capsys, key, da
         for liar in liars:
             await liar.run(serve_clock)
         client = terminal.client
-        client.transport.contacts = lambda: [liar.peer_id for liar in liars]
+        override(client.transport, "contacts", lambda: [liar.peer_id for liar in liars])
         client.key = key
         before = client.wall()
         await client._ask_time()

@@ -13,6 +13,7 @@ from atoll.protocol.audit.spot_check import PROBES
 from atoll.protocol.averaging.evidence import Shelf
 from atoll.protocol.engine.training.island_control import IslandControl
 from atoll.protocol.wire.messages import Span, Trained
+from tests.support.patching import override
 
 from ..arithmetic import ArithmeticToy
 from ..audited import CONDUCTS, AuditedSwarm, audited, peer_id
@@ -81,7 +82,7 @@ def test_a_removed_member_that_does_not_leave_is_shut_out(eager):
 
     async def main():
         await asyncio.sleep(1)
-        swarm.life("p0").peer.transport.admission.refuse = lambda reason: None
+        override(swarm.life("p0").peer.transport.admission, "refuse", lambda reason: None)
         await swarm.until(swarm.failing, 600)
         await rounds(swarm, 5)
         assert swarm.life("p0").running
@@ -129,7 +130,7 @@ def test_an_error_in_a_check_does_not_end_the_audits(monkeypatch):
         swarm.prober.match = match
         raise ValueError("an input that nobody has thought of")
 
-    swarm.prober.match = fail_once
+    override(swarm.prober, "match", fail_once)
     play(swarm, swarm.until(swarm.failing, 600))
     assert [fields["message"][-10:] for _, _, event, fields in swarm.events if event == "warning"] == ["thought of"]
 
@@ -194,7 +195,7 @@ def test_withheld_evidence_costs_its_reducer_the_partition_for_a_while_and_no_me
             made.__class__ = Withholding
             return made
 
-        evidence.shelf = withholding
+        override(evidence, "shelf", withholding)
         await swarm.until(lambda: any(record.is_withholding for record in swarm.records().values()), 600)
         await rounds(swarm, 4)
         assert [name for name, record in swarm.records().items() if record.withheld] == ["p0"]

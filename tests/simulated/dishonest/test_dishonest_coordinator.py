@@ -20,6 +20,7 @@ from atoll.protocol.rules.position import START
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import NO_DIGEST, Commit, Vote, hash_of, vote_bytes
 from atoll.protocol.wire.ticket import LATEST, Invitation
+from tests.support.patching import override
 
 from ..lanes import StagedRun, staged_manifest
 from ..steered import SteeredRun, steerable
@@ -71,7 +72,8 @@ def corrupt(swarm, change):
             change(started.peer)
         return started
 
-    swarm._life, swarm.ignored = life, set(LIARS)
+    override(swarm, "_life", life)
+    swarm.ignored = set(LIARS)
 
 
 def sealing(monkeypatch, change):
@@ -108,7 +110,8 @@ def test_two_members_commit_with_an_absent_third_only_without_allowances(allowan
     absent = with_entries(lambda place, m: None if place else replace(m, peer="sim-absent", reachable=False))
     seals = sealing(monkeypatch, absent)
     swarm.hosts["absent"], swarm.ignored = swarm.network.host("absent"), {*LIARS, "absent"}
-    swarm.log, swarm._check_mean = False, lambda *_: None
+    swarm.log = False
+    override(swarm, "_check_mean", lambda *_: None)
     run_until(swarm, 3, seals)
     alone = [commit for commit in swarm.commits.values() if commit.body.seal in seals]
     assert bool(alone) == (not allowance)
@@ -176,7 +179,7 @@ def test_a_coordinator_that_leaves_out_members_leads_only_in_its_turn(monkeypatc
             last[0] = now
             return Due.ROUND
 
-        peer._trigger.due = due
+        override(peer._trigger, "due", due)
 
     corrupt(swarm, jump_the_queue)
     swarm.log = False
@@ -213,7 +216,7 @@ def test_overstated_tokens_win_no_seats():
 
     def overstate(peer):
         own = peer._peer_progress.own
-        peer._peer_progress.own = lambda: replace(own(), tokens=10_000, ready=True, eta=0.0)
+        override(peer._peer_progress, "own", lambda: replace(own(), tokens=10_000, ready=True, eta=0.0))
 
     corrupt(swarm, overstate)
     run(swarm)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Any
 
@@ -46,6 +48,7 @@ from atoll.protocol.wire.messages import (
     vote_bytes,
 )
 from atoll.protocol.wire.transport import PeerId, Stream
+from tests.support.patching import override
 
 from ..support.dishonesty import HONEST, OTHERS, take_no_part
 from ..swarm import Swarm, manifest, round_of
@@ -62,25 +65,54 @@ WINDOW = 40.0
 """Virtual seconds in which the commits of short rounds are counted."""
 
 
+CALLS: Counter[str] = Counter()
+"""How often the liar has used each function that was replaced, and how many messages it has made up."""
+
+
+def lie_in(owner: Any, name: str, function: Callable[..., Any]) -> None:
+    """Replace a function of the liar, and count its calls."""
+
+    def counted(*arguments: Any) -> Any:
+        CALLS[name] += 1
+        return function(*arguments)
+
+    override(owner, name, counted)
+    CALLS[name] += 0
+
+
+def say(peer: Peer, message: Any) -> None:
+    CALLS["made-up message"] += 1
+    peer.messenger.post_all(OTHERS, message)
+
+
+@contextlib.contextmanager
+def telling() -> Iterator[None]:
+    """Fail unless the lie was told: the liar has used every replaced function, or made up a message."""
+    CALLS.clear()
+    yield
+    assert CALLS, "the liar has done nothing"
+    assert [name for name, calls in CALLS.items() if not calls] == []
+
+
 async def lie_about_rounds(swarm: Swarm, peer: Peer) -> None:
     for _ in range(40):
-        peer.messenger.post_all(OTHERS, Report(peer.head, 0, 0, 0, False, 0.0, 0.0, 2**63 - 1))
-        peer.messenger.post_all(OTHERS, Heard(peer.head, 2**63 - 1))
+        say(peer, Report(peer.head, 0, 0, 0, False, 0.0, 0.0, 2**63 - 1))
+        say(peer, Heard(peer.head, 2**63 - 1))
         await asyncio.sleep(0.1)
 
 
 async def claim_a_better_head(swarm: Swarm, peer: Peer) -> None:
     claimed = Head(b"\1" * 32, 99, 2**62, 99, 99)
     for _ in range(100):
-        peer.messenger.post_all(OTHERS, Report(claimed, 0, 0, 0, False, 0.0, 0.0, 0))
+        say(peer, Report(claimed, 0, 0, 0, False, 0.0, 0.0, 0))
         await asyncio.sleep(0.2)
 
 
 async def be_slow_beyond_reason(swarm: Swarm, peer: Peer) -> None:
-    peer._member.called = lambda *_: None  # type: ignore[method-assign]
+    lie_in(peer._member, "called", lambda *_: None)
     for step_time in (float("inf"), 3600.0):
         for _ in range(20):
-            peer.messenger.post_all(OTHERS, Report(peer.head, 0, 0, 100, False, 0.0, step_time, 0))
+            say(peer, Report(peer.head, 0, 0, 100, False, 0.0, step_time, 0))
             await asyncio.sleep(0.2)
 
 
@@ -91,7 +123,7 @@ async def enter_with(swarm: Swarm, peer: Peer, **fields: Any) -> None:
         member, snapshot = await enter(call)
         return msgspec.structs.replace(member, **fields), snapshot
 
-    peer._island_control.enter = lying  # type: ignore[method-assign]
+    lie_in(peer._island_control, "enter", lying)
 
 
 async def enter_with_endless_bandwidth(swarm: Swarm, peer: Peer) -> None:
@@ -129,14 +161,14 @@ def own_commit(peer: Peer, salt: int, *, state: bytes | None = None, junk: bytes
 async def commit_garbage(swarm: Swarm, peer: Peer) -> None:
     junk = b"no averaged chunk"
     recent = peer._flights.recent
-    peer.donor._recent = lambda digest: junk if digest == hash_chunk(junk) else recent(digest)
+    lie_in(peer.donor, "_recent", lambda digest: junk if digest == hash_chunk(junk) else recent(digest))
     digest = await peer.replica.digest(peer.transport)
-    peer.messenger.post_all(OTHERS, Committed(own_commit(peer, 1, state=digest, junk=junk)))
+    say(peer, Committed(own_commit(peer, 1, state=digest, junk=junk)))
 
 
 async def commit_false_states(swarm: Swarm, peer: Peer) -> None:
     for number in range(8):
-        peer.messenger.post_all(OTHERS, Committed(own_commit(peer, number + 1)))
+        say(peer, Committed(own_commit(peer, number + 1)))
         await asyncio.sleep(1.0)
 
 
@@ -148,15 +180,15 @@ async def meddle_with_rounds(swarm: Swarm, peer: Peer) -> None:
             return
         roster, count = bytes.fromhex(fields["roster"]), peer.layout.count
         every = [Partition(0, index, 1) for index in range(count)]
-        peer.messenger.post_all(OTHERS, Reassign(roster, 2**63 - 1, every))
-        peer.messenger.post_all(OTHERS, Reassign(roster, 1, [*every, *every]))
-        peer.messenger.post_all(OTHERS, Aborted(b"\7" * 32, "nonsense"))
-        peer.messenger.post_all(OTHERS, Release(bytes(16)))
+        say(peer, Reassign(roster, 2**63 - 1, every))
+        say(peer, Reassign(roster, 1, [*every, *every]))
+        say(peer, Aborted(b"\7" * 32, "nonsense"))
+        say(peer, Release(bytes(16)))
         current = round_of(peer)
         for limbo in current.voter.proposals.values() if current is not None else []:
             chunks = [ChunkEntry(entry.hash, bytes(1)) for entry in limbo.body.chunks]
             forged = msgspec.structs.replace(limbo.body, chunks=chunks)
-            peer.messenger.post_all(OTHERS, Ballot(roster, forged, []))
+            say(peer, Ballot(roster, forged, []))
 
     swarm.hooks.append(hook)
 
@@ -169,8 +201,10 @@ async def enter_leases_with_weight(swarm: Swarm, peer: Peer) -> None:
 
 async def say_that_there_are_no_samples(swarm: Swarm, peer: Peer) -> None:
     report = peer._peer_progress.own
-    peer._peer_progress.own = lambda: msgspec.structs.replace(  # type: ignore[method-assign]
-        report(), leased=0, tokens=0, steps=0, ready=False, eta=0.0
+    lie_in(
+        peer._peer_progress,
+        "own",
+        lambda: msgspec.structs.replace(report(), leased=0, tokens=0, steps=0, ready=False, eta=0.0),
     )
 
 
@@ -187,7 +221,7 @@ async def flood_with_bodies(swarm: Swarm, peer: Peer) -> None:
             body = make_body(
                 current.roster, current.roster_id, peer.replica.position, bytes(32), chunks, peer.manifest, peer.layout
             )
-            peer.messenger.post_all(OTHERS, Ballot(current.roster_id, body, []))
+            say(peer, Ballot(current.roster_id, body, []))
 
     def later(name: str, event: str, fields: dict[str, Any]) -> None:
         # The round object exists once the event's caller has gone on.
@@ -200,7 +234,7 @@ async def claim_heads_and_let_wait(swarm: Swarm, peer: Peer) -> None:
     """Claims the best head, and answers every question about it with "wait"."""
     claimed = Head(b"\1" * 32, 99, 2**62, 99, 99)
     report = peer._peer_progress.own
-    peer._peer_progress.own = lambda: msgspec.structs.replace(report(), head=claimed)  # type: ignore[method-assign]
+    lie_in(peer._peer_progress, "own", lambda: msgspec.structs.replace(report(), head=claimed))
 
     async def wait_for_ever(stream: Stream) -> None:
         while True:
@@ -217,8 +251,8 @@ async def claim_heads_in_all_it_says_and_take_no_part(swarm: Swarm, peer: Peer) 
     def lie(message: Any) -> Any:
         return msgspec.structs.replace(message, head=claimed) if isinstance(message, Report | Heard) else message
 
-    peer.messenger.post = lambda to, message: send(to, lie(message))  # type: ignore[method-assign]
-    peer.messenger.post_all = lambda to, message: send_all(to, lie(message))  # type: ignore[method-assign]
+    lie_in(peer.messenger, "post", lambda to, message: send(to, lie(message)))
+    lie_in(peer.messenger, "post_all", lambda to, message: send_all(to, lie(message)))
     await take_no_part(swarm, peer)
     await claim_heads_and_let_wait(swarm, peer)
 
@@ -231,7 +265,7 @@ async def say_that_a_round_goes_on(swarm: Swarm, peer: Peer) -> None:
 
     async def tell() -> None:
         while not peer.finished:
-            peer.messenger.post_all(OTHERS, Heard(peer.head, peer.head.round + 1))
+            say(peer, Heard(peer.head, peer.head.round + 1))
             await asyncio.sleep(0.1)
 
     peer._tasks.spawn(tell())
@@ -245,8 +279,8 @@ async def say_that_somebody_else_has_called(swarm: Swarm, peer: Peer) -> None:
         first = min(names, key=lambda name: rank(peer.manifest.run_id, call.base.id, name))
         peer.messenger.post(coordinator, Busy(call.call, first))
 
-    peer._member.called = called  # type: ignore[method-assign]
-    peer._trigger.due = lambda: None  # type: ignore[method-assign]
+    lie_in(peer._member, "called", called)
+    lie_in(peer._trigger, "due", lambda: None)
 
 
 async def say_that_an_earlier_one_has_called(swarm: Swarm, peer: Peer) -> None:
@@ -256,31 +290,31 @@ async def say_that_an_earlier_one_has_called(swarm: Swarm, peer: Peer) -> None:
         first = min([*OTHERS, peer.transport.peer_id], key=lambda p: rank(peer.manifest.run_id, call.base.id, p))
         peer.messenger.post(coordinator, Busy(call.call, first))
 
-    peer._member.called = called  # type: ignore[method-assign]
-    peer._trigger.due = lambda: None  # type: ignore[method-assign]
+    lie_in(peer._member, "called", called)
+    lie_in(peer._trigger, "due", lambda: None)
 
 
 async def call_and_give_up_again_and_again(swarm: Swarm, peer: Peer) -> None:
     """It holds all who enter its calls for nearly as long as they wait for a seal."""
-    peer._trigger.due = lambda: None  # type: ignore[method-assign]
-    peer._member.called = lambda *_: None  # type: ignore[method-assign]
-    peer._coordinator.answered = lambda *_: None  # type: ignore[method-assign]
+    lie_in(peer._trigger, "due", lambda: None)
+    lie_in(peer._member, "called", lambda *_: None)
+    lie_in(peer._coordinator, "answered", lambda *_: None)
     silence = peer.manifest.round.silence
 
     async def hold() -> None:
         while not peer.finished:
             nonce, head = peer.transport.nonce(), peer.head
-            peer.messenger.post_all(OTHERS, Invite(nonce, head.round + 1, 0, head, False))
+            say(peer, Invite(nonce, head.round + 1, 0, head, False))
             for _ in range(39):
                 await asyncio.sleep(silence / 10)
-                peer.messenger.post_all(OTHERS, Heard(peer.head, 0))
-            peer.messenger.post_all(OTHERS, Release(nonce))
+                say(peer, Heard(peer.head, 0))
+            say(peer, Release(nonce))
 
     peer._tasks.spawn(hold())
 
 
 def _call_at_any_moment(peer: Peer) -> None:
-    peer._trigger.due = lambda: Due.ROUND if len(peer._peer_progress.live()) > 1 else None  # type: ignore[method-assign]
+    lie_in(peer._trigger, "due", lambda: Due.ROUND if len(peer._peer_progress.live()) > 1 else None)
 
 
 async def lead_and_never_sign(swarm: Swarm, peer: Peer, *, proposes: bool = False) -> None:
@@ -296,9 +330,9 @@ async def lead_and_never_sign(swarm: Swarm, peer: Peer, *, proposes: bool = Fals
 
     def stall() -> None:
         if (current := round_of(peer)) is not None:
-            current.voter._consider = nothing  # type: ignore[method-assign]
+            lie_in(current.voter, "_consider", nothing)
             if not proposes:
-                current.voter.propose = nothing  # type: ignore[method-assign]
+                lie_in(current.voter, "propose", nothing)
 
     swarm.hooks.append(hook)
 
@@ -317,8 +351,8 @@ async def lead_one_alone_and_never_sign(swarm: Swarm, peer: Peer, *, proposes: b
         found, wanted = live(), OTHERS[turn[0] // 50 % 3]
         return {p: report for p, report in found.items() if p in (wanted, peer.transport.peer_id)}
 
-    peer._peer_progress.live = one  # type: ignore[method-assign]
-    peer.directory.candidates = list  # type: ignore[method-assign]
+    lie_in(peer._peer_progress, "live", one)
+    lie_in(peer.directory, "candidates", list)
     await lead_and_never_sign(swarm, peer, proposes=proposes)
 
 
@@ -343,8 +377,8 @@ async def seal_another_roster_for_each_with_the_last_number(swarm: Swarm, peer: 
             seal = msgspec.structs.replace(message.seal, limit=message.seal.deadline * (1 + (number + 1) / 1000))
             peer.messenger.post(other, SignedRoster(seal, peer.signer.sign(roster_signing_bytes(hash_of(seal)))))
 
-    peer._trigger.due = call  # type: ignore[method-assign]
-    peer.messenger.post_all = lie  # type: ignore[method-assign]
+    lie_in(peer._trigger, "due", call)
+    lie_in(peer.messenger, "post_all", lie)
 
 
 LIES = [
@@ -390,7 +424,8 @@ def test_honest_peers_finish_on_one_head_despite_false_claims(lie: Lie) -> None:
         while not all(swarm.life(name).done for name in HONEST) and swarm.network.loop.time() < LIMIT:
             await asyncio.sleep(0.5)
 
-    swarm.network.run(main())
+    with telling():
+        swarm.network.run(main())
     assert [swarm.life(name).error for name in HONEST] == [None] * 3
     assert all(swarm.life(name).done for name in HONEST), {n: swarm.life(n).peer.head for n in HONEST}
     assert len({swarm.life(name).peer.head for name in HONEST}) == 1
@@ -419,7 +454,8 @@ def commits_of_short_rounds(lie: Lie | None) -> int:
         await asyncio.sleep(WINDOW)
         return len(swarm.commits) - before
 
-    count = swarm.network.run(main())
+    with telling() if lie not in (None, take_no_part) else contextlib.nullcontext():
+        count = swarm.network.run(main())
     assert swarm.violations == []
     return count
 
@@ -486,7 +522,8 @@ def trained_until_the_end(lie: Lie | None) -> int:
         assert all(swarm.life(name).done for name in HONEST)
         return swarm.life("p0").peer.replica.position.tokens
 
-    return swarm.network.run(main())
+    with telling() if lie else contextlib.nullcontext():
+        return swarm.network.run(main())
 
 
 @pytest.mark.long
@@ -517,7 +554,7 @@ def test_unavailable_or_false_commits_of_two_colluding_peers_do_not_stop_the_run
         await take_no_part(swarm, peer)
         junk, recent = b"no averaged chunk", peer._flights.recent
         if false == "chunks":
-            peer.donor._recent = lambda digest: junk if digest == hash_chunk(junk) else recent(digest)
+            lie_in(peer.donor, "_recent", lambda digest: junk if digest == hash_chunk(junk) else recent(digest))
         else:
             await peer.transport.serve(SYNC, wait_for_ever)
         while not all(swarm.life(name).done for name in HONEST) and swarm.network.loop.time() < LIMIT:
@@ -525,10 +562,11 @@ def test_unavailable_or_false_commits_of_two_colluding_peers_do_not_stop_the_run
             second = PeerId(f"sim-x{told % names}")
             digest = await peer.replica.digest(peer.transport)
             commit = joint_commit(peer, second, digest, told, false, junk if false == "chunks" else None)
-            peer.messenger.post_all(OTHERS, Committed(commit))
+            say(peer, Committed(commit))
             await asyncio.sleep(0.2)
 
-    swarm.network.run(main())
+    with telling():
+        swarm.network.run(main())
     assert all(swarm.life(name).done for name in HONEST), {n: swarm.life(n).peer.head for n in HONEST}
     assert swarm.violations == []
 

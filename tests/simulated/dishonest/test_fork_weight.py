@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from atoll.protocol.rules.attestation import Mark
 from atoll.protocol.rules.commits import parent_of
+from tests.support.patching import override
 from tests.unit.protocol.rules.counted_runs import commit, run_of
 
 from ..support.elastic_swarms import elastic_manifest, until
@@ -54,7 +55,7 @@ def test_a_liar_among_slow_peers_outweighs_fast_ones_only_before_protocol_7(recl
             entry, snapshot = await enter(call)
             return replace(entry, weight=run.round.weight_cap if entry.weight else 0), snapshot
 
-        island_control.enter = enter_with_a_claim
+        override(island_control, "enter", enter_with_a_claim)
 
     async def main():
         await until(lambda: swarm.best.outer_step >= 1)

@@ -28,6 +28,7 @@ from atoll.protocol.sim.network import SimTransport
 from atoll.protocol.wire.control_messages import Reassign
 from atoll.protocol.wire.messages import Member, Partition, Roster, encode, hash_of
 from atoll.protocol.wire.transport import Stream
+from tests.support.patching import override
 
 from ...hostile import (
     HONEST,
@@ -275,7 +276,7 @@ def test_a_peer_that_sends_each_chunk_just_before_the_timeout_is_dropped(
                 await asyncio.sleep(0.8 * 2.0 * (sent[0] > 1))
             await send(*parts)
 
-        stream.send = late  # type: ignore[method-assign]
+        override(stream, "send", late)
 
     async def contribute(stream: Stream, *args: Any, transport: SimTransport, **more: Any) -> None:
         if role == "member" and transport.peer_id == slow:
@@ -318,7 +319,7 @@ def hold_back(stream: Stream, kind: int, before: Callable[[int], Awaitable[None]
             sent[0] += 1
         await send(*parts)
 
-    stream.send = late  # type: ignore[method-assign]
+    override(stream, "send", late)
 
 
 @pytest.mark.long

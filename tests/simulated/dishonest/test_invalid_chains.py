@@ -30,6 +30,7 @@ from atoll.protocol.wire.messages import (
     vote_bytes,
 )
 from atoll.protocol.wire.transport import PeerId
+from tests.support.patching import override
 
 from ..steered import SteeredRun, steerable
 from ..support.anchored import chain_of, until
@@ -281,7 +282,7 @@ def test_a_late_peer_that_has_started_from_a_false_checkpoint_gets_the_true_one(
         loops = [run.peers[name][0]._loop for name in honest]
         (liar,) = run.peers["p3"]
         for loop in [*loops, liar._loop]:
-            loop._can_take_part = lambda: False
+            override(loop, "_can_take_part", lambda: False)
         run.network.cut(["p3"], list(honest))
         await asyncio.sleep(5)
         held = liar.store.checkpoints.all()[-1]

@@ -19,6 +19,7 @@ from atoll.protocol.rules.commits import members_in
 from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import Limit, Pace, Partition, Portion, decode, encode
+from tests.support.patching import override
 
 from ..fairness import penalties_of
 from ..lanes import StagedRun, staged_manifest
@@ -142,7 +143,7 @@ def test_a_reducer_whose_matrix_products_round_differently_is_no_liar(codec, pro
     monkeypatch.setattr(aggregators, "products", rounded)
     run = checked(protocol=protocol, codec={"name": codec}, budget={"rounds": 2})
     swarm = Swarm(run, targets={"p0": 30.0, "p1": 30.1, "p2": 30.2, "p3": 30.6})
-    swarm._check_mean = lambda *args: None
+    override(swarm, "_check_mean", lambda *args: None)
     for name in swarm.targets:
         swarm.add(name)
     finish(swarm)
@@ -267,9 +268,9 @@ def test_a_leader_cannot_propose_an_average_of_a_chunk_that_it_was_not_given(uns
             averages.attested_by[digest] = current.me
             await propose()
 
-        current.voter.propose = proposing
+        override(current.voter, "propose", proposing)
 
-    swarm._corrupt = usurp
+    override(swarm, "_corrupt", usurp)
     swarm.play(8)
     assert swarm.false
     assert not any(map(swarm.spoiled, swarm.commits.values()))

@@ -31,6 +31,7 @@ from atoll.protocol.wire.messages import (
     vote_bytes,
 )
 from atoll.protocol.wire.transport import PeerId
+from tests.support.patching import override
 
 from ...unit.runchain import Run
 from ..support.dishonesty import HONEST, rewrite_messages
@@ -57,7 +58,7 @@ def invented_head(swarm: Swarm, peer: Peer) -> None:
 
 
 def endless_step(swarm: Swarm, peer: Peer) -> None:
-    peer._member.called = lambda *_: None  # type: ignore[method-assign]
+    override(peer._member, "called", lambda *_: None)
 
     def change(message: Control) -> list[Control]:
         slow = {"step_time": 1e300, "ready": False, "eta": 0.0, "leased": 1}
@@ -88,7 +89,7 @@ def _lone_commit(*, garbage: bool) -> Attack:
 async def _send_lone_commits(peer: Peer, garbage: bool) -> None:
     junk = b"x"
     recent = peer.donor._recent
-    peer.donor._recent = lambda digest: junk if digest == hash_chunk(junk) else recent(digest)
+    override(peer.donor, "_recent", lambda digest: junk if digest == hash_chunk(junk) else recent(digest))
     for want in range(6):
         position, count = peer.replica.position, peer.layout.count
         me = Member(peer.transport.peer_id, bytes(16), 100 if garbage else 0, 1, want, 0.0, 0.0, True)
@@ -158,7 +159,7 @@ def _false_contributors(peer: Peer, current: Round) -> None:
 
         current.state.spawn(propose())
 
-    current.work._hold = holding  # type: ignore[method-assign]
+    override(current.work, "_hold", holding)
 
 
 def forged_seal(swarm: Swarm, peer: Peer) -> None:
@@ -174,7 +175,7 @@ def forged_seal(swarm: Swarm, peer: Peer) -> None:
             )
         called(coordinator, call)
 
-    peer._member.called = forge  # type: ignore[method-assign]
+    override(peer._member, "called", forge)
 
 
 ATTACKS: dict[str, Any] = {

@@ -24,6 +24,7 @@ from atoll.protocol.rules.commits import members_in
 from atoll.protocol.sim.network import SimNetwork, SimTransport
 from atoll.protocol.wire.messages import GENESIS, Member, Partition, Roster, decode
 from atoll.protocol.wire.transport import Stream
+from tests.support.patching import override
 
 CHUNK, COUNT = 4096, 60
 SILENCE = 2.0
@@ -90,7 +91,7 @@ class Group:
             self.look()
             return result
 
-        transport.offload = watched  # type: ignore[method-assign]
+        override(transport, "offload", watched)
 
     def look(self) -> None:
         if self.reducer is not None and self.stream is not None:
@@ -161,7 +162,7 @@ class Group:
             if name == "fast" and sent > 1:  # the hello was the first
                 self.sent += 1
 
-        stream.send = sending  # type: ignore[method-assign]
+        override(stream, "send", sending)
 
         def own(index: int, out: bytearray | None = None, /) -> bytearray | memoryview:
             assert out is not None

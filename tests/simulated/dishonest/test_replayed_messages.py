@@ -44,6 +44,7 @@ from atoll.protocol.wire.messages import Head, Partition, encode
 from atoll.protocol.wire.peer_records import seal_record
 from atoll.protocol.wire.stream_quota import PLACES
 from atoll.protocol.wire.transport import PeerId, Standing
+from tests.support.patching import override
 
 from ..support.anchored import hand_over, owned, sealed, until
 from ..support.attacked import check_honest_whole, refused_by
@@ -89,7 +90,7 @@ class Haunted(Swarm):
             self.heard.append(message)
             handle(peer, message)
 
-        self.hostile.messenger._handler = hear
+        override(self.hostile.messenger, "_handler", hear)
         await until(self, lambda: len(self.commits) >= commits)
         count = len(self.named("seal"))
 
@@ -276,11 +277,11 @@ def test_invitations_that_are_withdrawn_at_once_do_not_block_rounds(whose: str) 
                 hostile.messenger.post_all(OTHERS, Invite(hostile.transport.nonce(), head.round + 1, 0, head, False))
                 await asyncio.sleep(0.02)
 
-        hostile._coordinator.answered = release  # type: ignore[method-assign]
+        override(hostile._coordinator, "answered", release)
         if whose == "its own":
             hostile._tasks.spawn(call())
         else:
-            hostile._member.called = repeat  # type: ignore[method-assign]
+            override(hostile._member, "called", repeat)
         await until(swarm, lambda: len(swarm.commits) >= 10, 100)
 
     swarm.network.run(main())
@@ -356,7 +357,7 @@ def test_a_newcomer_catches_up_although_peers_advertise_old_heads(count: int, sl
                 peer.messenger.post(PeerId("sim-late"), Heard(next_head(), 0))
                 await asyncio.sleep(0.05)
 
-        peer.donor._respond = past  # type: ignore[method-assign]
+        override(peer.donor, "_respond", past)
         peer._tasks.spawn(speak())
 
     async def main() -> None:

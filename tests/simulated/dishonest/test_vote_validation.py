@@ -22,6 +22,7 @@ from atoll.protocol.rules.commits import bitmap, make_body
 from atoll.protocol.wire.control_messages import Ballot, Control, Reassign
 from atoll.protocol.wire.messages import Body, ChunkEntry, Commit, Partition, Vote, hash_of, vote_bytes
 from atoll.protocol.wire.transport import PeerId
+from tests.support.patching import override
 
 from ..swarm import Swarm, manifest
 
@@ -135,7 +136,11 @@ class Scene:
             elif leads and current.roster.parts and self.leader is None:
                 self.leader = leader = Leader(current)
                 recent = self.swarm.life(HOSTILE).peer.donor._recent
-                self.swarm.life(HOSTILE).peer.donor._recent = lambda digest: leader.made.get(digest) or recent(digest)
+                override(
+                    self.swarm.life(HOSTILE).peer.donor,
+                    "_recent",
+                    lambda digest: leader.made.get(digest) or recent(digest),
+                )
 
                 async def proposing() -> None:
                     await current.around.replica.digest(current.around.transport)
@@ -147,8 +152,8 @@ class Scene:
                 async def nothing(*_: Any) -> None:
                     return
 
-                current.voter.propose = proposing  # type: ignore[method-assign]
-                current.voter._consider = nothing  # type: ignore[method-assign]
+                override(current.voter, "propose", proposing)
+                override(current.voter, "_consider", nothing)
             return await run(current)
 
         monkeypatch.setattr(Round, "run", hostile)
@@ -235,10 +240,10 @@ def test_a_member_does_not_vote_in_an_expired_or_obsolete_round(why: str, monkey
             return
         rounds.append(current)
         if why == "a better head is known":
-            current.around.obsolete = lambda: True
+            override(current.around, "obsolete", lambda: True)
         if why:
-            current._lead = nothing  # type: ignore[method-assign]
+            override(current, "_lead", nothing)
 
     scene = Scene(monkeypatch, propose)
-    scene.honest = told
+    override(scene, "honest", told)
     assert len(scene.play()) == (not why)

@@ -11,6 +11,7 @@ from atoll.protocol.base import waits
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.transport import Admission, Transport
+from tests.support.patching import override
 
 from ..bound import Fault
 from ..support.anchored import hand_over, owned, sealed, until
@@ -35,7 +36,7 @@ async def withhold(swarm: Swarm) -> Peer:
     swarm.crash("y")
     swarm.ignored |= set(AUTHORS)
     swarm.network.faults.append(Fault(0.0, math.inf, frozenset(AUTHORS)))
-    donor.donor._takes_place = lambda client: False
+    override(donor.donor, "_takes_place", lambda client: False)
     return donor
 
 
@@ -60,7 +61,7 @@ def test_a_strangers_log_holds_up_newcomers_only_for_a_while(stranger: str) -> N
         donor = await withhold(swarm)
         if stranger == "has no blobs":
             del donor.donor._takes_place
-            donor.store.checkpoint_blob = lambda *_: None
+            override(donor.store, "checkpoint_blob", lambda *_: None)
         for name in NEWCOMERS:
             swarm.add(name)
         await be_shown(swarm, NEWCOMERS)
@@ -91,7 +92,7 @@ def test_a_newcomer_keeps_waiting_for_a_run_that_no_stranger_can_have_made_up(ev
         if evidence == "anchor":
             hand_over(swarm, "x", sealed(swarm, donor.head))
         if evidence == "bootstrap peer":
-            swarm.admit = admit
+            override(swarm, "admit", admit)
         if evidence == "own vote":
             swarm.disks[name] = MemoryDisk()
             swarm.restart(name)

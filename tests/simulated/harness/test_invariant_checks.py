@@ -20,6 +20,7 @@ from atoll.protocol.engine.training.island_update import IslandUpdate, Stake, Wa
 from atoll.protocol.sim.network import Cut
 from atoll.protocol.wire.control_messages import Invite
 from atoll.protocol.wire.messages import NO_DIGEST, Body, Commit, Member, hash_of
+from tests.support.patching import override
 
 from ... import churn
 from ...chaos import field, judge
@@ -238,7 +239,7 @@ def test_a_surviving_quorum_that_never_commits_is_detected(planted: bool) -> Non
         swarm.crash("p2")
         if planted:
             for name in ("p0", "p1"):
-                swarm.life(name).peer._trigger.due = lambda: None  # type: ignore[method-assign]
+                override(swarm.life(name).peer._trigger, "due", lambda: None)
         await asyncio.sleep(30)
 
     swarm.network.run(main())

@@ -19,6 +19,7 @@ from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import GENESIS, Head, better, encode, head_of
 from atoll.protocol.wire.peer_records import Record
 from atoll.protocol.wire.transport import PeerId
+from tests.support.patching import override
 
 from ..support.anchored import LEFT, OWNER, RIGHT, build, chain_of, hand_over, held, sealed, until
 from ..swarm import Swarm
@@ -123,7 +124,7 @@ def test_an_anchor_spreads_over_streams_when_the_dht_is_unavailable() -> None:
     async def main() -> list[bytes]:
         await until(swarm, lambda: len(swarm.commits) >= 5)
         for life in swarm.lives.values():
-            life[-1].peer.directory._take = lambda *_: None  # type: ignore[method-assign]
+            override(life[-1].peer.directory, "_take", lambda *_: None)
         anchor = sealed(swarm, swarm.life("p0").peer.head)
         answers = hand_over_from_outside(swarm, anchor, "p1")
         await until(swarm, lambda: all(held(swarm, name) for name in LEFT + RIGHT), 10)
@@ -293,7 +294,7 @@ def test_a_false_claim_to_hold_the_anchor_causes_no_resync() -> None:
     async def main() -> None:
         await until(swarm, lambda: len(swarm.commits) >= 4)
         lineage = swarm.life("liar").peer.store.lineage
-        lineage.holds = lambda commit_id: True  # type: ignore[method-assign]
+        override(lineage, "holds", lambda commit_id: True)
         hand_over(swarm, "liar", sealed(swarm, Head(b"\7" * 32, 2, 1, 2, 2)))
         await until(swarm, lambda: all(swarm.life(name).done for name in LEFT), 200)
 

@@ -13,6 +13,7 @@ from atoll.protocol.archive.verifier import Verifier
 from atoll.protocol.wire.anchor import peek
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.transport import Admission
+from tests.support.patching import override
 
 from ..archive import Archived
 from ..support.anchored import chain_of, hand_over, sealed, until
@@ -126,11 +127,14 @@ def test_the_head_is_published_while_the_state_is_still_loading():
     swarm = swarm_of(round={"quorum": 1})
     archived = Archived(swarm)
 
+    def seconds_of(function, *_):
+        """Reading the checkpoint takes longer than a node waits before it starts a run by itself."""
+        is_read = function.__name__ in ("load", "_can_load")
+        return 40.0 if is_read and function.__self__ in (archived.archive, archived.archive.store) else 0.0
+
     async def main():
         await step(swarm, 7)
-        # Reading the checkpoint takes longer than a node waits before it starts a run by itself.
-        swarm.network.offload_seconds = lambda function, *_: 40.0 * (function.__name__ in ("load", "_can_load") and (
-            function.__self__ in (archived.archive, archived.archive.store)))  # fmt: skip
+        override(swarm.network, "offload_seconds", seconds_of)
         assert await archived.exodus(200.0) == []
 
     play(swarm, main)

@@ -14,6 +14,7 @@ from atoll.protocol.rules.phases import check_not_banned
 from atoll.protocol.watch.lies import LieRow
 from atoll.protocol.wire.box import make_pass, remember_box
 from atoll.protocol.wire.identity import Ed25519Signer, FastSigner, load_or_create_identity
+from tests.support.patching import override
 
 from ..lanes import StagedRun, staged_manifest
 from ..steered import SIGNER
@@ -95,7 +96,7 @@ def test_without_the_first_commits_the_advice_admits_it_and_names_the_lie(monkey
 def test_one_user_of_a_public_invitation_is_removed():
     async def scenario(terminal):
         run, public = terminal.run, terminal.run.root.issue(uses=5)
-        run.root.issue = lambda: public
+        override(run.root, "issue", lambda: public)
         for name in ("p0", "p1", "p2"):
             run.add(name)
         await terminal.reach(4)
@@ -210,7 +211,7 @@ def test_an_unclear_name_is_refused(text, error):
 def test_a_closed_invitation_keeps_its_other_users_and_admits_nobody_new():
     async def scenario(terminal):
         run, public = terminal.run, terminal.run.root.issue(uses=5)
-        run.root.issue = lambda: public
+        override(run.root, "issue", lambda: public)
         for name in ("p0", "p1", "p2"):
             run.add(name)
         await terminal.reach(2)

@@ -9,6 +9,7 @@ from atoll.monitoring.service import may_watch
 from atoll.node.planning.live.commands import SETTLING_ROUNDS, examine
 from atoll.protocol.watch.proxy import serve_proxy
 from atoll.protocol.wire.identity import FastSigner
+from tests.support.patching import override
 
 from ..steered import SIGNER
 from ..support.surveyed import serving_reports
@@ -40,7 +41,7 @@ async def measure(terminal):
 def test_one_silent_node_of_three_does_not_block_but_two_witnesses_must_agree(feeds):
     async def scenario(terminal):
         await terminal.reach(SETTLED)
-        feeds["p0"]._admits = lambda peer: False
+        override(feeds["p0"], "_admits", lambda peer: False)
         _, tuning = await measure(terminal)
         assert tuning.forecaster.survey.testimony.witnesses == 2
 
@@ -50,7 +51,7 @@ def test_one_silent_node_of_three_does_not_block_but_two_witnesses_must_agree(fe
         line, tuning = await measure(terminal)
         assert (tuning, "disagree" in line) == (None, True)
 
-        feeds["p1"]._admits = lambda peer: False
+        override(feeds["p1"], "_admits", lambda peer: False)
         line, tuning = await measure(terminal)
         assert (tuning, "only 1 node could be asked" in line) == (None, True)
 

@@ -10,6 +10,7 @@ from atoll.protocol.base.errors import NetworkError
 from atoll.protocol.phases import offers
 from atoll.protocol.phases.disks import store_folder
 from atoll.protocol.wire.transition import seal
+from tests.support.patching import override
 
 from ..steered import SIGNER, SteeredRun, steerable
 from ..support import terminal as terminals
@@ -121,7 +122,7 @@ def test_a_change_is_not_published_unless_a_peer_with_its_base_takes_it():
             run.network.cut("terminal", ["p0", "p1"])
             return found
 
-        steering.bases = choose_and_lose_touch
+        override(steering, "bases", choose_and_lose_touch)
         with pytest.raises(NetworkError, match="no peer that has the state of outer step 2"):
             await steering.carry_out(proposal, 0.0, print)
         assert run.followers["late"].gossip.log.newest.number == 0

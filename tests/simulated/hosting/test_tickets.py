@@ -21,6 +21,7 @@ from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import decode
 from atoll.protocol.wire.ticket import Badge, make_claim
 from atoll.protocol.wire.transport import DHT_READ, DHT_WRITE
+from tests.support.patching import override
 
 from ... import churn
 from ..swarm import manifest
@@ -151,7 +152,7 @@ def test_a_revoked_peer_is_cut_off_although_the_revocation_spreads_unevenly():
         await asyncio.sleep(2 * ROUND)
         assert "stubborn" in await next_members(swarm)
         swarm.ignored.add("stubborn")
-        swarm.admissions["stubborn"]._note_own_reason = lambda reason=None: None
+        override(swarm.admissions["stubborn"], "_note_own_reason", lambda reason=None: None)
         slow = swarm.admissions["c"]
         add, slow.add = slow.add, lambda entry: None
         swarm.revoke(swarm.invitations["stubborn"])

@@ -22,6 +22,7 @@ from atoll.protocol.sync.fetcher import Start
 from atoll.protocol.sync.server import Data, GetChunk, GetHashes, Limits, ask
 from atoll.protocol.wire.messages import NO_DIGEST
 from atoll.protocol.wire.transport import PeerId
+from tests.support.patching import override
 
 from ..support.anchored import until
 from ..support.leaping import contributions, leap
@@ -94,7 +95,7 @@ def lose_and_restart(swarm: Swarm, name: str, plan_takes: float, *, head: bytes 
             await asyncio.sleep(plan_takes)
             return await plan(*args)
 
-        fetcher.plan = late  # type: ignore[method-assign]
+        override(fetcher, "plan", late)
 
     swarm.network.loop.kernel_at(swarm.network.loop.time() + 0.01, patch)
 
@@ -251,7 +252,7 @@ def test_a_peer_makes_no_single_peer_commit_right_after_switching_forks() -> Non
                 await asyncio.sleep(2 * SILENCE)
             return found
 
-        fetcher.plan = stale  # type: ignore[method-assign]
+        override(fetcher, "plan", stale)
         cut.heal()
         await asyncio.sleep(60)
 
@@ -307,7 +308,8 @@ def test_an_interrupted_catch_up_keeps_local_progress() -> None:
                     raise TransportError("the donors are gone")
             return await chunks(body, *args, **options)
 
-        peer.fetcher.plan, peer.fetcher.chunks = find, fail
+        override(peer.fetcher, "plan", find)
+        override(peer.fetcher, "chunks", fail)
 
     behind(swarm, when_back=interrupt)
     assert asked[:2] == way[:2]
@@ -332,7 +334,7 @@ def test_a_peer_whose_head_advances_while_it_plans_a_catch_up_keeps_its_progress
                     await asyncio.sleep(0.01)
             return found
 
-        peer.fetcher.plan = late
+        override(peer.fetcher, "plan", late)
 
     behind(swarm, when_back=go_on)
     assert stale
@@ -386,7 +388,7 @@ def test_a_fast_forward_after_leaving_mid_round_keeps_progress_only_with_its_ave
                 raise TransportError("they are gone")
             return await chunks(body, *args, **options)
 
-        peer.fetcher.chunks = fail
+        override(peer.fetcher, "chunks", fail)
 
     moved = leap(swarm, 6, signed=True, when_back=lose)
     assert asked[0] == 1
@@ -470,7 +472,7 @@ def test_an_often_interrupted_download_resumes_without_growing_backoff() -> None
                 broke.append(swarm.network.loop.time())
                 raise TransportError("the line is down")
 
-        peer.fetcher.checkpoint = one
+        override(peer.fetcher, "checkpoint", one)
 
     async def main() -> None:
         await until(swarm, lambda: swarm.life("p0").peer.head.outer_step > 20)
@@ -501,7 +503,7 @@ def test_a_restart_with_a_damaged_checkpoint_downloads_only_the_damaged_blob() -
                 given.append((commit_id, index))
                 return blob_of(commit_id, index)
 
-            store.checkpoint_blob = blob  # type: ignore[method-assign]
+            override(store, "checkpoint_blob", blob)
         start(swarm, ["late"])
         await until(swarm, lambda: bool(swarm.lives["late"]) and swarm.life("late").peer.head.outer_step >= 11)
         swarm.crash("late")
@@ -579,7 +581,7 @@ def test_a_request_during_a_checkpoint_write_protects_the_log_from_pruning() -> 
     async def main() -> tuple[int, int]:
         return await swarm.network.host("late").run(late)
 
-    swarm.network.offload_seconds = seconds
+    override(swarm.network, "offload_seconds", seconds)
     asked, kept = swarm.network.run(main())
     assert swarm.violations == []
     assert kept <= asked
@@ -595,7 +597,7 @@ def test_a_slow_disk_delays_only_its_own_peer() -> None:
         ours = getattr(function, "__self__", None) is swarm.life("a").peer.store
         return 12.0 if ours and function.__name__ == "save_checkpoint" else 0.0
 
-    swarm.network.offload_seconds = seconds
+    override(swarm.network, "offload_seconds", seconds)
     swarm.network.run(asyncio.sleep(300))
     assert swarm.violations == []
     said = [(name, fields["message"]) for _, name, fields in swarm.named("warning")]
@@ -621,7 +623,7 @@ def test_catch_up_downloads_the_next_commit_while_it_applies_one() -> None:
 
     async def main() -> None:
         await asyncio.sleep(30)
-        swarm.network.offload_seconds = seconds
+        override(swarm.network, "offload_seconds", seconds)
         swarm.hosts["c"].freeze()
         await asyncio.sleep(30)
         swarm.hosts["c"].thaw()

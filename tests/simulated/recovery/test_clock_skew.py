@@ -12,6 +12,7 @@ from atoll.protocol.base.disk import MemoryDisk
 from atoll.protocol.membership.clock_skew import ALONE, PROTOCOL, TOLERANCE, ClockWatch, Tell, correction, serve_clock
 from atoll.protocol.sim.network import EPOCH, SimNetwork, SimTransport
 from atoll.protocol.wire.messages import encode
+from tests.support.patching import override
 
 from ..swarm import Swarm, manifest
 
@@ -127,7 +128,7 @@ def test_a_peer_with_a_correct_clock_asks_for_the_time_once() -> None:
         for name in NAMES:
             transport = swarm.life(name).peer.transport
             contacts = transport.contacts
-            transport.contacts = lambda name=name, contacts=contacts: asked.append(name) or contacts()  # type: ignore[method-assign,misc,func-returns-value]
+            override(transport, "contacts", lambda name=name, contacts=contacts: asked.append(name) or contacts())
         await asyncio.sleep(120)
 
     swarm.network.run(main())

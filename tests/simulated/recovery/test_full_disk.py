@@ -14,6 +14,7 @@ from atoll.protocol.storage import commit_log as unlogged
 from atoll.protocol.sync.server import Data, GetHashes, ask
 from atoll.protocol.wire.messages import hash_of
 from atoll.protocol.wire.transport import PeerId
+from tests.support.patching import override
 
 from ..support.anchored import build, hand_over, held, sealed, until
 from ..swarm import Swarm, manifest
@@ -108,7 +109,7 @@ def test_a_peer_with_a_full_disk_serves_commits_that_it_could_not_write(other: s
             swarm.disks["full"].capacity = None
             await asyncio.sleep(5)
         peer = swarm.life("other").peer
-        peer._applier.apply = lambda *_: asyncio.Event().wait()
+        override(peer._applier, "apply", lambda *_: asyncio.Event().wait())
         await until(swarm, lambda: swarm.best.height > peer.head.height)
         swarm.crash("other")
         if other == "is replaced":

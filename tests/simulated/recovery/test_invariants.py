@@ -20,6 +20,7 @@ from atoll.protocol.engine.trigger.call_state import Invitation
 from atoll.protocol.wire.control_messages import Ballot, Committed, Control, Invite, Ping
 from atoll.protocol.wire.messages import GENESIS, hash_of
 from atoll.protocol.wire.transport import PeerId
+from tests.support.patching import override
 
 from ...support.pairwise import every_pair
 from ..accounts import Accounts, inner_seconds
@@ -442,7 +443,7 @@ def test_a_coordinator_that_never_starts_a_round_is_skipped() -> None:
     async def main() -> None:
         while len(swarm.commits) < 2:
             await asyncio.sleep(0.1)
-        swarm.life("p0").peer._trigger.due = lambda: None  # type: ignore[method-assign]
+        override(swarm.life("p0").peer._trigger, "due", lambda: None)
         while not all(swarm.life(f"p{i}").done for i in range(3)) and swarm.network.loop.time() < 200:
             await asyncio.sleep(0.5)
 
@@ -567,7 +568,7 @@ def test_rounds_form_when_a_snapshot_takes_longer_than_the_invitation_timeout(un
     def slow(name: str, event: str, fields: dict[str, Any]) -> None:
         swarm.life(name).island.freeze_time = uneven * int(name[1:])  # type: ignore[union-attr]
 
-    swarm.network.offload_seconds = seconds
+    override(swarm.network, "offload_seconds", seconds)
     swarm.hooks.append(slow)
     run(swarm)
     averages = [commit for commit in swarm.commits.values() if commit.body.chunks]
@@ -595,7 +596,7 @@ def test_a_peer_that_stops_waiting_for_the_roster_is_not_listed_in_it(slow: str)
             island.freeze_time = 5 * SILENCE if freezes == 3 else 0.0
             return await plain()  # type: ignore[no-any-return]
 
-        island.freeze = freeze
+        override(island, "freeze", freeze)
 
     swarm.hooks.append(look)
     run(swarm)
@@ -651,7 +652,7 @@ def test_pings_for_an_old_roster_get_rate_limited_answers_for_members_only() -> 
                 sent.append((swarm.name_of(to), swarm.network.loop.time()))
             post(to, message)
 
-        peer.messenger.post = count  # type: ignore[method-assign]
+        override(peer.messenger, "post", count)
         roster = list(peer._recent_commits)[-1]
         for _ in range(20):
             peer._router.receive(outsider.peer_id, Ping(roster))
@@ -727,7 +728,7 @@ def test_a_proposal_that_arrives_while_a_round_ends_starts_no_task(monkeypatch: 
             self.receive(self.peers[sender], Ballot(self.roster_id, proposal.body, []))
         begun.append((len(seen), [task for task in self.state.tasks if task not in there]))
         await task
-        self.voter.proposals = seen
+        override(self.voter, "proposals", seen)
 
     monkeypatch.setattr(Round, "_end", ending)
     run(build(3, budget={"rounds": 3}))

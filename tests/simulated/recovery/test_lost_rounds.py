@@ -12,6 +12,7 @@ from atoll.protocol.engine.rounds.round_runner import RoundRunner
 from atoll.protocol.engine.shared.penalties import Role
 from atoll.protocol.engine.trigger.round_trigger import Due
 from atoll.protocol.wire.messages import hash_of
+from tests.support.patching import override
 
 from ..support.elastic_swarms import BATCH, LONG_ROUNDS, STEPS, contributors, elastic_swarm, entry, play, until
 from ..support.small_swarms import SILENCE
@@ -212,8 +213,8 @@ def test_a_member_that_keeps_calling_rounds_for_leases_does_not_stall_the_run(li
     async def main():
         await until(lambda: swarm.best.outer_step >= 1)
         trigger = swarm.life(liar).peer._trigger
-        trigger.rest = lambda now: None
-        trigger.due = lambda: Due.LEASES
+        override(trigger, "rest", lambda now: None)
+        override(trigger, "due", lambda: Due.LEASES)
         await asyncio.sleep(12 * STEPS * 0.5)
 
     seals = play(swarm, main())

@@ -13,6 +13,7 @@ from atoll.protocol.sync.server import GetHeads, Heads, Request, Response, Wait
 from atoll.protocol.wire.control_messages import Committed, Control, Heard, Invite, Refuse, Report
 from atoll.protocol.wire.messages import GENESIS, NO_DIGEST, Head, encode
 from atoll.protocol.wire.transport import PeerId
+from tests.support.patching import override
 
 from ..support.dishonesty import rewrite_messages
 from ..swarm import Swarm, manifest
@@ -83,9 +84,9 @@ def test_an_unproven_claim_of_a_better_head_does_not_delay_matchmaking(slow: boo
                 await client.stream.send(encode(Wait()))
 
         if slow:
-            liar.donor._respond = put_off  # type: ignore[method-assign]
-        liar._member.called = called  # type: ignore[method-assign]
-        liar._trigger.due = lambda: None  # type: ignore[method-assign]
+            override(liar.donor, "_respond", put_off)
+        override(liar._member, "called", called)
+        override(liar._trigger, "due", lambda: None)
         await asyncio.sleep(50 * swarm.manifest.round.silence)
 
     swarm.network.run(main())

@@ -18,6 +18,7 @@ from atoll.protocol.sync.server import StateServer
 from atoll.protocol.wire.anchor import Anchor, seal_anchor
 from atoll.protocol.wire.messages import encode
 from atoll.protocol.wire.transition import seal
+from tests.support.patching import override
 
 from ..lanes import staged_manifest
 from ..steered import SIGNER, SteeredRun, steerable
@@ -228,7 +229,7 @@ def test_a_download_continues_after_all_its_sources_have_vanished_for_a_while(me
 
     def vanish():
         if meter.states(run, "new") == 0.5:
-            meter.on_frame = lambda: None
+            override(meter, "on_frame", lambda: None)
             cut = run.network.cut(["new"], ["a", "b"])
             run.network.loop.call_later(30.0, cut.heal)
 
@@ -237,7 +238,7 @@ def test_a_download_continues_after_all_its_sources_have_vanished_for_a_while(me
         await change_and_train(run, 16)
         run.crash("b")
         run.add("new")
-        meter.on_frame = vanish
+        override(meter, "on_frame", vanish)
         await asyncio.sleep(25.0)
         assert not run.peers["new"]
         await reach(run, 18, without="b")
@@ -411,7 +412,7 @@ async def fork_at_the_base(run, outer_step):
     await run.publish(sealed, ["a"])
     await reach(run, outer_step, without="b")
     cut = run.network.cut(["a"], ["b"])
-    run.peers["a"][0]._loop._can_take_part = lambda: False
+    override(run.peers["a"][0]._loop, "_can_take_part", lambda: False)
     run.restart("b")
     await run.publish(sealed, ["b"])
     await reach(run, 21, without="a")
@@ -423,7 +424,7 @@ def test_the_checkpoint_comes_from_the_anchored_fork_and_not_from_the_heavier_on
 
     async def main():
         await fork_at_the_base(run, 16)
-        run.peers["b"][0].guide.anchors.learn = lambda sealed, sender: False
+        override(run.peers["b"][0].guide.anchors, "learn", lambda sealed, sender: False)
         anchor(run, "a")
         run.add("new")
         assert await run.until(lambda: run.peers["new"] and run.peers["new"][0].replica, 30)
@@ -439,7 +440,7 @@ def test_the_base_is_fetched_later_if_a_better_fork_has_no_checkpoint():
 
     async def main():
         await fork_at_the_base(run, 13)
-        run.peers["a"][0]._catch_up.look = lambda: None
+        override(run.peers["a"][0]._catch_up, "look", lambda: None)
         run.add("new")
         await reach(run, 23, without="a")
         assert not has_base(run, "new")

@@ -8,6 +8,8 @@ from typing import Any
 
 import pytest
 
+from tests.support.patching import override
+
 from ..swarm import Life, Swarm, manifest
 
 pytestmark = pytest.mark.slow
@@ -180,7 +182,7 @@ def test_a_clean_shutdown_saves_steps_made_during_an_earlier_save() -> None:
                 await asyncio.sleep(4.0)
             return await offload(function, *args, **kwargs)
 
-        transport.offload_writing = slow
+        override(transport, "offload_writing", slow)
         while not life.done:
             await asyncio.sleep(0.01)
         return life, begun

@@ -33,6 +33,7 @@ from atoll.protocol.wire.control_messages import Invite
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import Body, Commit, Head, Member, Partition, Roster, Vote, hash_of, vote_bytes
 from atoll.protocol.wire.transport import PeerId
+from tests.support.patching import override
 
 from ...rounds_in_flight import InFlight, measure
 from ..faults import Chaos
@@ -68,7 +69,7 @@ def test_one_trainer_with_a_plain_outer_step_equals_local_training(
         weighed = any(member.weight for member in current.roster.members)
         lost = drawn.setdefault(current.roster_id, weighed and bool(dice.random() < aborted))
         if lost:
-            current.around.obsolete = lambda: True
+            override(current.around, "obsolete", lambda: True)
         return await finish(current)
 
     monkeypatch.setattr(Round, "run", draw)
@@ -145,8 +146,8 @@ def test_an_aborted_round_is_retried_before_later_rounds_in_flight_commit(monkey
         weighed = any(member.weight for member in current.roster.members)
         if weighed and current.slot == 6 and (not failed or failed.get("round") == current.roster.round):
             failed["round"] = current.roster.round
-            current.around.obsolete = lambda: True
-            current._give_up_if_obsolete = lambda: None
+            override(current.around, "obsolete", lambda: True)
+            override(current, "_give_up_if_obsolete", lambda: None)
 
             async def later() -> None:
                 await asyncio.sleep(3.0)
@@ -420,7 +421,7 @@ def test_a_member_that_never_votes_delays_the_next_slot_within_the_bound(
     async def keep_silent(current: Round) -> Commit:
         if str(current.around.transport.peer_id) == "sim-p1" and current.slot >= 50 and not swarm.named("void"):
             mute.add(current.roster_id.hex())
-            current.around.obsolete = lambda: True  # it goes on pinging
+            override(current.around, "obsolete", lambda: True)  # it goes on pinging
         return await finish(current)
 
     monkeypatch.setattr(Round, "run", keep_silent)

@@ -9,6 +9,7 @@ import pytest
 from atoll.protocol.membership.messenger import Messenger
 from atoll.protocol.wire.control_messages import Control, Release, Report
 from atoll.protocol.wire.transport import PeerId
+from tests.support.patching import override
 
 from ..support.anchored import until
 from ..support.dishonesty import rewrite_messages
@@ -56,7 +57,11 @@ def test_a_peer_left_out_of_rounds_reports_to_all_although_the_head_advances(sta
         await asyncio.sleep(20)
         assert not peer.island.leased
         height = peer.head.height
-        peer._context.messenger.post_all = lambda peers, said: isinstance(said, Report) and told.append(len(peers))
+        override(
+            peer._context.messenger,
+            "post_all",
+            lambda peers, said: isinstance(said, Report) and told.append(len(peers)),
+        )
         await asyncio.sleep(10)
         assert peer.head.height > height + 2
 

@@ -16,6 +16,7 @@ from atoll.protocol.base.errors import RoundAborted
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.rules.commits import members_in
 from atoll.protocol.wire.messages import Commit
+from tests.support.patching import override
 
 from ...support.pairwise import every_pair
 from ..faults import Chaos
@@ -451,7 +452,7 @@ def test_a_failed_device_read_skips_saving_and_the_peer_continues() -> None:
                 saved.append(1)
                 save(commit_id, theta, told)
 
-            swarm.life("p2").peer.store.save_progress = note  # type: ignore[method-assign]
+            override(swarm.life("p2").peer.store, "save_progress", note)
 
     swarm.hooks.append(fail)
     run(swarm)

@@ -12,6 +12,7 @@ import pytest
 from atoll.protocol.membership import seats
 from atoll.protocol.rules.counting.work import OPEN_SPEED, work_of
 from atoll.protocol.rules.shares import merged_shares_of
+from tests.support.patching import override
 
 from ..lanes import SHAPE, FakeStage, StagedRun, staged_manifest
 from ..swarm import Swarm, manifest
@@ -158,9 +159,9 @@ def test_members_leave_a_roster_that_omits_most_of_them():
         have_led = {swarm.name_of(seal.coordinator) for seal in swarm.seals.values()}
         liar = swarm.life(min(swarm.steps.keys() - have_led)).peer._coordinator
         invite, everyone = liar._invite, dict.fromkeys(liar._directory.candidates())
-        liar._invite = lambda chosen, live, **options: invite(chosen[:1], everyone, **options)
-        liar._would_be_rejected = lambda members: False
-        liar._election._rank = lambda peer: b"" if peer == liar._me else peer.encode()
+        override(liar, "_invite", lambda chosen, live, **options: invite(chosen[:1], everyone, **options))
+        override(liar, "_would_be_rejected", lambda members: False)
+        override(liar._election, "_rank", lambda peer: b"" if peer == liar._me else peer.encode())
         await reach(swarm, 8)
 
     bodies = play(swarm, main())

@@ -15,6 +15,7 @@ from atoll.protocol.base.errors import PeerMisbehaved, RoundAborted
 from atoll.protocol.rules.commits import check_body, check_roster
 from atoll.protocol.wire.control_messages import Invite
 from atoll.protocol.wire.messages import Commit, hash_of
+from tests.support.patching import override
 
 from ...support.pairwise import every_pair
 from ..faults import Chaos
@@ -67,7 +68,7 @@ def test_one_trainer_with_a_plain_outer_step_equals_local_training(
         lost = drawn.setdefault(current.roster_id, weighed and bool(dice.random() < aborted))
         if lost:
             # Both stay long enough for a round in flight, and sign nothing.
-            current.around.obsolete = lambda: True
+            override(current.around, "obsolete", lambda: True)
         return await finish(current)
 
     monkeypatch.setattr(Round, "run", draw)

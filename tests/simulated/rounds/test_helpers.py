@@ -11,6 +11,7 @@ from atoll.protocol.averaging.proofs import open_proof
 from atoll.protocol.engine.rounds.helping import HelperRound
 from atoll.protocol.rules.cost import shares_of
 from atoll.protocol.wire.identity import FastSigner
+from tests.support.patching import override
 
 from ..support.home_links import PARAMETERS, SERVER, UPLINK, add_helper, homes, rounds, told
 
@@ -120,7 +121,7 @@ def test_the_members_take_over_from_a_failed_helper_within_the_round(fault, monk
 
     def fail(current):
         if fault == "stall":
-            current.work.throttle = lambda size: asyncio.Event().wait()
+            override(current.work, "throttle", lambda size: asyncio.Event().wait())
         else:
             swarm.network.at(swarm.network.loop.time() + 1, lambda: helper.host.crash(power_cut=fault == "power"))
 

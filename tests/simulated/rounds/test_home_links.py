@@ -11,6 +11,7 @@ from atoll.protocol.averaging.roster_builder import make_roster
 from atoll.protocol.engine.trigger.round_trigger import Due
 from atoll.protocol.rules.cost import shares_of
 from atoll.protocol.rules.deadline import SLOWEST, deadline_seconds
+from tests.support.patching import override
 
 from ...churn import parse
 from ...churn.trial import prepare
@@ -155,7 +156,7 @@ def test_a_round_that_is_called_far_too_early_is_not_committed():
 
     def hurry():
         trigger = swarm.life("p4").peer._trigger
-        trigger.due = lambda: Due.ROUND if trigger._reached(trigger._context.base_since + 1) else None
+        override(trigger, "due", lambda: Due.ROUND if trigger._reached(trigger._context.base_since + 1) else None)
 
     rounds(swarm, 3, hurry)
     assert all(sorted(member.steps for member in body.seal.members)[1] >= 40 for body in swarm.bodies())

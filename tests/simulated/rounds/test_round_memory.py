@@ -12,6 +12,7 @@ from atoll.protocol.averaging.reducer import Reducer
 from atoll.protocol.averaging.replica import Replica
 from atoll.protocol.averaging.round import Round
 from atoll.protocol.base.errors import TransportError
+from tests.support.patching import override
 
 from ..swarm import Swarm, manifest
 
@@ -96,7 +97,7 @@ def test_a_failed_catch_up_frees_the_state_that_it_built(monkeypatch):
                 raise TransportError("the link broke")
             return await fetch(plan, step)
 
-        download._fetch = fail_once
+        override(download, "_fetch", fail_once)
         await asyncio.sleep(15)
         return len(alive(replicas))
 

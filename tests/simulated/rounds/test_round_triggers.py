@@ -12,6 +12,7 @@ import pytest
 
 from atoll.protocol.averaging.contribution import Contribution
 from atoll.protocol.averaging.island import Snapshot
+from tests.support.patching import override
 
 from ..faults import Chaos
 from ..support.small_swarms import build, run
@@ -144,7 +145,7 @@ def test_overstated_token_reports_speed_up_rounds_only_up_to_the_weight_cap(by: 
         if peer is not None and not getattr(peer, "lies", False):
             honest = peer._peer_progress.own
             peer.lies = True  # type: ignore[attr-defined]
-            peer._peer_progress.own = lambda: msgspec.structs.replace(honest(), tokens=10**9)  # type: ignore[method-assign]
+            override(peer._peer_progress, "own", lambda: msgspec.structs.replace(honest(), tokens=10**9))
 
     swarm.hooks.append(lie)
     run(swarm)
@@ -192,7 +193,7 @@ def test_a_contribution_with_a_huge_norm_is_attributed_to_its_peer() -> None:
             island.local[:] = replica.params + np.float32(1000) * (island.local - replica.params)
             return await freeze()
 
-        island.freeze = longer  # type: ignore[method-assign]
+        override(island, "freeze", longer)
 
     def look(name: str, event: str, fields: dict[str, Any]) -> None:
         if (name, event) == ("p3", "digest") and fields["outer_step"] == 2:
@@ -255,7 +256,7 @@ def test_a_member_that_states_false_norms_is_left_out(factor: float) -> None:
             return false
 
         replica.lies = True  # type: ignore[attr-defined]
-        replica.sender = sender  # type: ignore[method-assign]
+        override(replica, "sender", sender)
 
     swarm.hooks.append(lie)
     run(swarm)

@@ -15,6 +15,7 @@ from atoll.protocol.engine.training.island_control import IslandControl
 from atoll.protocol.rules.commits import members_in
 from atoll.protocol.rules.pace import Load
 from atoll.protocol.wire.messages import hash_of
+from tests.support.patching import override
 
 from ..island import SimulatedIsland
 from ..lanes import StagedRun, staged_manifest
@@ -301,7 +302,7 @@ def test_a_stage_has_slow_members_of_its_own():
         transport.caps = Caps(100.0) if name == "c1" else Caps()
         return arguments(name, transport, stage)
 
-    run._arguments = declaring
+    override(run, "_arguments", declaring)
     run.add_lanes(3)
     run.network.run(run.until(lambda: len(run.done) == 6, 200))
     assert (len(run.done), run.violations) == (6, [])

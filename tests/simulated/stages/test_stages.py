@@ -14,6 +14,7 @@ from atoll.protocol.pipeline.frames import PROTOCOL, Apply, Backward, Beat, Canc
 from atoll.protocol.watch.stage_poller import StagePoller
 from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
 from atoll.protocol.wire.messages import encode
+from tests.support.patching import override
 
 from ...support.pairwise import every_pair
 from ..lanes import RESUMES_WITHIN, SHAPE, SILENCE, StagedRun, churn, staged_manifest
@@ -84,7 +85,7 @@ def test_a_fault_in_any_pass_costs_one_lane_one_step_and_a_spare_steps_in(stage,
                 struck.append(run.now)
                 run.network.at(run.now, getattr(run.network.hosts[victim], fault))
 
-        run.on_pass = strike
+        override(run, "on_pass", strike)
         assert await run.until(lambda: any(name == "spare" for _, _, name in run.updates), 6 * SILENCE) < math.inf
         assert set(run.lane_of("spare")) == {*lane, "spare"} - {victim}
         assert not [event for event in run.named("lane_broken") if event.name in other]
@@ -256,7 +257,7 @@ def test_two_neighbours_behind_nat_meet_through_a_relay():
         run.add_lanes(1)
         for name in ("a0", "a1"):
             run.relayed.add(name)
-            run.network.hosts[name].transport.addresses = lambda: [circuit]
+            override(run.network.hosts[name].transport, "addresses", lambda: [circuit])
         await reach(run, 1)
         census = await run.census()
         assert [record.reachable for stage in census.stages for record in census.nodes(stage)] == [False, False]
@@ -303,7 +304,7 @@ def test_a_blocked_link_between_reachable_neighbours_is_named():
 @pytest.mark.parametrize("stage", range(3))
 def test_all_stages_skip_a_step_whose_values_are_not_finite(stage):
     run = StagedRun(staged_manifest(**ONE_LANE))
-    run.diverges = lambda compute: (compute.stage, compute.attempt) == (stage, 2)
+    override(run, "diverges", lambda compute: (compute.stage, compute.attempt) == (stage, 2))
 
     async def scenario():
         run.add_lanes(1)

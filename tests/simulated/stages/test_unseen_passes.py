@@ -11,6 +11,7 @@ from atoll.protocol.engine.peer import REDUCE
 from atoll.protocol.pipeline.network import StageNetwork
 from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
 from atoll.protocol.wire.messages import encode, hash_of, roster_signing_bytes
+from tests.support.patching import override
 
 from ..lanes import StagedRun, staged_manifest
 
@@ -28,7 +29,7 @@ def admits(run, name, other):
 
 def test_a_peer_admits_a_node_only_once_it_has_read_its_pass_and_never_an_unlisted_box():
     run = listed_run("ab")
-    run.is_unread = lambda reader, peer: reader == "b/1" and peer == "sim-a/1"
+    override(run, "is_unread", lambda reader, peer: reader == "b/1" and peer == "sim-a/1")
 
     async def scenario():
         for name in "abx":
@@ -36,7 +37,7 @@ def test_a_peer_admits_a_node_only_once_it_has_read_its_pass_and_never_an_unlist
         await asyncio.sleep(30)
         assert admits(run, "a/1", "b/1")
         assert not admits(run, "b/1", "a/1")
-        run.is_unread = lambda reader, peer: False
+        override(run, "is_unread", lambda reader, peer: False)
         assert await run.until(lambda: admits(run, "b/1", "a/1"), 30) <= 30
         assert "x/1" in run.peers
         assert not any(admits(run, name, "x/1") for name in ("a/0", "a/1", "b/0", "b/1"))
@@ -46,7 +47,7 @@ def test_a_peer_admits_a_node_only_once_it_has_read_its_pass_and_never_an_unlist
 
 def test_members_average_with_a_node_whose_pass_only_the_roster_has_shown_them():
     run = listed_run("abc")
-    run.is_unread = lambda reader, peer: (reader, peer) == ("b/1", "sim-c/1")
+    override(run, "is_unread", lambda reader, peer: (reader, peer) == ("b/1", "sim-c/1"))
 
     async def scenario():
         for name in "abc":

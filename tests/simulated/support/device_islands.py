@@ -17,6 +17,7 @@ from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.transport import Transport
+from tests.support.patching import override
 
 from ..island import SimulatedIsland
 from ..swarm import Life, Swarm, manifest
@@ -193,7 +194,7 @@ class Mixed(Swarm):
                 life.handed = [island.died_at] * self.layout.fragments
                 island.died_at = None
 
-        life.peer._island_control.accounts.clear = clear  # type: ignore[method-assign]
+        override(life.peer._island_control.accounts, "clear", clear)
         return life
 
     def _hand_over(self, name: str, fields: dict[str, Any]) -> None:

@@ -10,6 +10,7 @@ from atoll.protocol.wire.control_messages import (
     Control,
 )
 from atoll.protocol.wire.transport import PeerId
+from tests.support.patching import override
 
 from ..swarm import Swarm
 
@@ -19,8 +20,8 @@ OTHERS = [PeerId(f"sim-{name}") for name in HONEST]
 
 async def take_no_part(swarm: Swarm, peer: Peer) -> None:
     """It lives, reports that it is ready, and neither calls nor answers a call."""
-    peer._trigger.due = lambda: None  # type: ignore[method-assign]
-    peer._member.called = lambda *_: None  # type: ignore[method-assign]
+    override(peer._trigger, "due", lambda: None)
+    override(peer._member, "called", lambda *_: None)
 
 
 def rewrite_messages(peer: Peer, change: Callable[[Control], list[Control]]) -> None:
@@ -36,4 +37,5 @@ def rewrite_messages(peer: Peer, change: Callable[[Control], list[Control]]) -> 
         for changed in change(message):
             post_all(to, changed)
 
-    peer.messenger.post, peer.messenger.post_all = one, many  # type: ignore[method-assign]
+    override(peer.messenger, "post", one)
+    override(peer.messenger, "post_all", many)

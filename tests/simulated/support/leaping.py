@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from atoll.protocol.wire.messages import Body
+from tests.support.patching import override
 
 from ..swarm import Swarm
 from .anchored import until
@@ -46,7 +47,7 @@ def leap(
             await along(before, bodies)
             moved.append((was, peer.replica.params - island.local))
 
-        peer._catch_up._island_update.leap = watched  # type: ignore[method-assign]
+        override(peer._catch_up._island_update, "leap", watched)
         await until(swarm, lambda: swarm.life("p0").peer.head.outer_step >= 2 * every + 2)
         when_back(peer)
         cut.heal()

@@ -13,6 +13,7 @@ from atoll.node.organiser.steering.changes import Change
 from atoll.node.organiser.steering.live_run import Steering
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import FastSigner
+from tests.support.patching import override
 
 from ..steered import SIGNER, SteeredRun, steerable
 from ..tickets import BOOTSTRAP
@@ -36,7 +37,7 @@ class Terminal:
         self.client._manifest = run.manifest
 
     async def open(self):
-        self.client.transport.contacts = lambda: [host.peer_id for host in self.run.hosts.values()]
+        override(self.client.transport, "contacts", lambda: [host.peer_id for host in self.run.hosts.values()])
         return Steering(self.client, self.address, SIGNER, await self.client.phases(5.0), Path("unused"), 5.0)
 
     async def do(self, command, *arguments, think=0.0, **options):

@@ -13,6 +13,7 @@ from atoll.node.islands import user_loop
 from atoll.node.islands.loop_channel import Sync
 from atoll.node.islands.shared_memory import Counters
 from atoll.protocol.wire.messages import Span
+from tests.support.patching import override
 
 LEASE = 1_000_000
 
@@ -93,7 +94,7 @@ def test_only_a_very_quick_loop_is_slowed_and_only_beyond_the_planned_steps(play
 
     async def scenario(loop):
         rests, end_rest = [], loop.island._end_rest
-        loop.island._end_rest = lambda: (rests.append(loop.totals.steps), end_rest())
+        override(loop.island, "_end_rest", lambda: (rests.append(loop.totals.steps), end_rest()))
         await loop.start()
         await loop.train(49, 64)
         await loop.island.snapshot(10**6, [slice(None)])

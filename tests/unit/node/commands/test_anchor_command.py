@@ -20,6 +20,7 @@ from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
 from atoll.protocol.wire.messages import GENESIS, Head
 from atoll.protocol.wire.peer_records import Record
 from atoll.protocol.wire.transport import PeerId
+from tests.support.patching import override
 from tests.unit.protocol.sync.stores import CHAIN, POSITIONS, RUN, TIP, filled
 
 SEED = Ed25519Signer.from_seed(bytes(32)).peer_id
@@ -55,7 +56,7 @@ def search(
     async def donor(transport: SimTransport, head: Head) -> None:
         store = filled(heights.get(head, 0))
         if head not in heights and head != GENESIS:
-            store.best = lambda: head  # type: ignore[method-assign]
+            override(store, "best", lambda: head)
         await StateServer(transport, store).start()
         await asyncio.Event().wait()
 

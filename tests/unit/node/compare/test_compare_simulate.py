@@ -24,6 +24,7 @@ from atoll.node.compare.timetable import _rounds_made, rounds_made, rounds_withi
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.protocol.diloco.staleness import Stale
 from atoll.protocol.rules.manifest import Manifest
+from tests.support.patching import override
 
 pytestmark = pytest.mark.slow
 
@@ -149,7 +150,7 @@ def test_what_is_late_is_shortened_where_the_manifest_says_so(text: str) -> None
             found.append(frozen.steps - peer.short[0])
             return frozen
 
-        run._contribution = brought  # type: ignore[method-assign]
+        override(run, "_contribution", brought)
         run.run()
         assert run.voids == 0
         return max(found)
@@ -450,7 +451,7 @@ def test_schedules_span_the_run(text: str, rules: dict[str, Any], circumstances:
         found.append(learner.progress(outer, steps))
         return int(learner.tokens_per_step)
 
-    run._step = step  # type: ignore[method-assign]
+    override(run, "_step", step)
     run.run()
     assert found[-1] >= 1 - 1 / run.schedule
     assert sum(progress == 1 for progress in found) <= len(found) / run.schedule

@@ -13,6 +13,7 @@ from atoll.node.training import learner as learner_module
 from atoll.node.training import microbatch
 from atoll.node.training.learner import LONGEST_PART, Learner
 from atoll.node.training.options import DeviceOptions
+from tests.support.patching import override
 
 MODEL = ModelConfig.from_table({"width": 8, "layers": 1, "heads": 1, "kv_heads": 1, "ffn": 8, "context": 512})
 
@@ -31,7 +32,8 @@ def passes(monkeypatch, request):
             sizes[-1].append(len(batch.inputs))
             return learner.model.embedding.sum()
 
-        learner._loss, sizes = loss, []
+        override(learner, "_loss", loss)
+        sizes = []
         for _ in range(steps):
             sizes.append([])
             learner.step(np.arange(8), 0, 0, lambda: None)

@@ -7,6 +7,7 @@ import pytest
 
 from atoll.protocol.archive.anchoring import Anchoring
 from atoll.protocol.sim.network import SimNetwork
+from tests.support.patching import override
 
 
 class Follower:
@@ -45,7 +46,7 @@ def test_an_anchor_waits_briefly_for_a_better_head(behind, turns):
         async def turn(candidate):
             seen.append((peer.head, candidate))
 
-        anchoring._turn = turn
+        override(anchoring, "_turn", turn)
         task = asyncio.create_task(anchoring.run(100.0))
         await asyncio.sleep(250)
         task.cancel()

@@ -7,6 +7,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from atoll.protocol.archive import archive
+from tests.support.patching import override
 
 
 @pytest.mark.parametrize(
@@ -22,7 +23,7 @@ def test_the_uplink_counts_for_more_than_the_newest_head(uploads, donor):
     records["slow"].head.height = 10
     empty_archive = Mock(records=records, _transport=Mock(random=random.Random(0), offload=AsyncMock()))
     empty_archive.peer.messenger.failing = lambda peer: peer == "unreachable"
-    empty_archive._donors = lambda: archive.Archive._donors(empty_archive)
+    override(empty_archive, "_donors", lambda: archive.Archive._donors(empty_archive))
     empty_archive._fetch_initial = AsyncMock()
 
     asyncio.run(archive.Archive._look_for_state(empty_archive))

@@ -16,6 +16,7 @@ from atoll.protocol.sync.server import Declined
 from atoll.protocol.wire.control_messages import Control, Ping
 from atoll.protocol.wire.messages import encode
 from atoll.protocol.wire.transport import PeerId, Stream
+from tests.support.patching import override
 
 PEERS = {
     "TransportError": Fault.GONE,
@@ -64,10 +65,10 @@ def test_a_message_that_does_not_get_through_is_sent_twice_at_most() -> None:
                     await type(stream).send(stream, *parts)
                     raise StreamClosed("it broke")
 
-                stream.send = send  # type: ignore[method-assign]
+                override(stream, "send", send)
                 return stream
 
-            transport.open = broken  # type: ignore[method-assign]
+            override(transport, "open", broken)
             sender = Messenger(
                 transport, lambda peer, message: None, silence=2.0, admits=lambda peer: True,
                 refused=lambda peer, reason, fault: None, limit=4096,
@@ -136,12 +137,12 @@ def test_a_network_that_is_down_here_makes_no_peer_unreachable_and_loses_no_mess
 
         async def program(transport: SimTransport) -> None:
             sender = messenger(transport)
-            mine.transport.open = down  # type: ignore[method-assign]
+            override(mine.transport, "open", down)
             sender.post(other.peer_id, Ping(b"r" * 32))
             await asyncio.sleep(5)
             assert not sender.failing(other.peer_id)
             assert sender.silent_for(other.peer_id, 0.0) < 1.0
-            mine.transport.open = opening  # type: ignore[method-assign]
+            override(mine.transport, "open", opening)
             await asyncio.sleep(2)
             assert not sender.failing(other.peer_id)
             await sender.close()

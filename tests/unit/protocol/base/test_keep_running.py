@@ -9,6 +9,7 @@ import pytest
 from atoll.monitoring.options import WatchOptions
 from atoll.monitoring.service import Watch
 from atoll.protocol.base.child_process import keep_running
+from tests.support.patching import override
 
 
 def run_without_waiting(work):
@@ -19,7 +20,8 @@ def run_without_waiting(work):
         now[0] += timeout
         return []
 
-    loop.time, loop._selector.select = lambda: now[0], select
+    override(loop, "time", lambda: now[0])
+    override(loop._selector, "select", select)
     try:
         loop.run_until_complete(work)
     finally:
@@ -49,6 +51,6 @@ def test_a_monitor_that_has_run_for_long_restarts_at_once():
         await asyncio.sleep(lives.pop(0) if lives else 0)
         return 0, ""
 
-    watch._run_process = run_process
+    override(watch, "_run_process", run_process)
     run_without_waiting(watch._supervise(None, Path("log"), lambda _, source, message: warnings.append(message)))
     assert [int(re.search(r"in (\d+) s", message)[1]) for message in warnings] == [2, 4, 8, 2, 4]

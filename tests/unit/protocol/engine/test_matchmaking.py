@@ -23,6 +23,7 @@ from atoll.protocol.sim.loop import run
 from atoll.protocol.wire.control_messages import MAX_FAILURES, Busy, Invite, Join, Refuse, Release
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import Member, Partition, Roster
+from tests.support.patching import override
 
 from .contexts import context_at, head_at, report
 
@@ -423,6 +424,6 @@ def test_a_member_that_repeats_its_entry_just_before_the_seal_is_not_released():
         leader.router.receive(LAST, Join(call.call, entry_of(LAST, call), []))
         return False
 
-    leader.coordinator._is_left_behind = examine_a_better_head
+    override(leader.coordinator, "_is_left_behind", examine_a_better_head)
     assert LAST in leader.call().peers
     assert [message for _, message in leader.sent if isinstance(message, Release)] == []

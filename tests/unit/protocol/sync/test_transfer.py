@@ -63,6 +63,7 @@ from atoll.protocol.sync.server import (
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.messages import GENESIS, NO_DIGEST, Commit, Head, Vote, encode
 from atoll.protocol.wire.transport import PeerId, Stream, Transport
+from tests.support.patching import override
 
 from .stores import CHAIN, POSITIONS, RUN, TIP, filled
 
@@ -781,16 +782,16 @@ def test_a_network_that_is_down_here_says_nothing_about_donors() -> None:
         async def down(*_: Any, **__: Any) -> Stream:
             raise NetworkDown("the own p2p daemon is restarting")
 
-        transport.open = down  # type: ignore[method-assign]
+        override(transport, "open", down)
         with pytest.raises(NetworkDown):
             await fetcher.plan(donors, GENESIS, starts)
-        transport.open = opening  # type: ignore[method-assign]
+        override(transport, "open", opening)
         plan = await fetcher.plan(donors, GENESIS, starts)
         assert plan is not None
-        transport.open = down  # type: ignore[method-assign]
+        override(transport, "open", down)
         with pytest.raises(NetworkDown):
             await fetcher.chunks(plan.steps[-1].commit.body, donors)
-        transport.open = opening  # type: ignore[method-assign]
+        override(transport, "open", opening)
         assert await fetcher.chunks(plan.steps[-1].commit.body, donors)
 
     world = World(a=filled(), b=filled())
