@@ -101,6 +101,10 @@ def test_trimmed_passes(note):
 
 @pytest.mark.parametrize("kind", ["preset", "lora"])
 def test_compiled(kind, tmp_path, monkeypatch, note):
+    if cuda.is_real():
+        why = cuda.why_uncompilable(torch.cuda.get_device_capability(CUDA), is_amd=bool(torch.version.hip))
+        if why:
+            pytest.skip(why)
     monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr("atoll.node.training.passes.background.LEAST_SPEEDUP", 0.0)  # A slow result is reported too.

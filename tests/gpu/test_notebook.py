@@ -85,6 +85,24 @@ def test_an_old_card_or_driver_gets_the_build_for_cuda_12(execute, tmp_path, mon
     assert (installed and re.search(r" torch==[\d.]+(\S*) --extra-index-url ", installed["lines"][0])[1]) == build
 
 
+def test_the_providers_sitecustomize_stays_out_of_atolls_environment(execute, tmp_path, monkeypatch):
+    """Kaggle's lies in the standard library, so only a folder that comes before that can hide it."""
+    only_venv = f'#!/bin/sh\nif [ "$2" = venv ]; then exec "{sys.executable}" "$@"; fi'
+    (tmp_path / "python").write_text(only_venv)
+    (tmp_path / "python").chmod(0o755)
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
+    write_archive(["src/atoll/__init__.py", "bench/finetune_data/campsite.toml"], "")
+    _, variables = execute(SIMULATED=True)
+    (packages,) = variables["work"].glob("env/lib/python*/site-packages")
+    (packages / "sitecustomize.py").write_text("import a_package_of_the_provider")
+
+    order = "import os, sys, sitecustomize as s; print(*(sys.path.index(os.path.dirname(m.__file__)) for m in (s, os)))"
+    assert variables["run"]("Order", variables["python"], "-c", order)
+    (only_line,) = variables["results"]["Order"]["lines"]
+    own, standard_library = map(int, only_line.split())
+    assert own < standard_library
+
+
 def test_without_the_source_it_says_how_to_provide_it(execute):
     with pytest.raises(FileNotFoundError, match=r"upload atoll\.zip, or put its URL into SOURCE"):
         execute()
