@@ -21,7 +21,7 @@ COLUMN_ROLES = (
     "tools", "chosen", "rejected", "label", "input_ids", "segments", "choices", "index", "number",
 )  # fmt: skip
 """What a column can be used as."""
-NEWEST_READER = 4
+NEWEST_READER = 5
 """The ``data.reader`` of a new run."""
 NEWEST_CONVERTERS = 3
 """The ``data.converters`` of a new run that has files which they read differently."""
@@ -109,7 +109,7 @@ class DataConfig(Table):
 
     reader: int | None = Field(default=None, ge=2, le=NEWEST_READER)
     """2 reads cards, and more writers and chat templates. 3 adds choices, nested answers and exact card patterns. 4
-    trains on no copy of a held-out row."""
+    trains on no copy of a held-out row. 5 treats an answer of only white space as empty."""
     sampling: int | None = Field(default=None, ge=1, le=3)
     """2 mixes many files in every round, holds out text from the whole corpus, and starts every sequence of plain text
     with the tokenizer's BOS. 3 also holds out at most a tenth of any file, and has the second converters."""
@@ -215,6 +215,11 @@ class DataConfig(Table):
     def treats_unknown_as_text(self) -> bool:
         """Whether the masks of a conversation count the tokenizer's unknown token as text, and not as a marker."""
         return (self.reader or 0) >= 4
+
+    @property
+    def drops_blank_answers(self) -> bool:
+        """Whether a row is left out if one of its answers is only white space."""
+        return (self.reader or 0) >= 5
 
     @property
     def is_spread(self) -> bool:

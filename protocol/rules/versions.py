@@ -39,7 +39,7 @@ COEFFICIENTS_PROTOCOL = 10
 """The version from which a reducer attests its coefficients, and its average must follow exactly from them."""
 PADDING_PROTOCOL = 10
 """The version from which a new built-in model gets spare rows beyond its tokenizer. Any version can train them."""
-NEWEST_PROTOCOL = 11
+NEWEST_PROTOCOL = 12
 """The highest protocol version that this package speaks. An older node exits with a version error when it meets it."""
 
 
@@ -170,6 +170,7 @@ FEATURES: tuple[Feature, ...] = (
     Feature(10, "data", "system_prompt", is_any_value=True),
     Feature(10, "data", "too_small", is_any_value=True),
     Feature(11, "data", "converters", is_any_value=True),
+    Feature(12, "data", "reader", above=4),
 )
 
 

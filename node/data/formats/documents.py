@@ -235,9 +235,14 @@ def _examples_in(
         try:
             if config.has_third_reader:
                 plain_row, plain_roles = as_instruction(row, roles, report)
-                yield example_of(plain_row, plain_roles, report)
+                example = example_of(plain_row, plain_roles, report)
             else:
-                yield example_of(row, roles, report)
+                example = example_of(row, roles, report)
+            if example.has_blank_answer:
+                if config.drops_blank_answers:
+                    raise LeftOut("an answer is only white space")
+                report.count("an answer of only white space is trained; a new run leaves such a row out")
+            yield example
         except LeftOut as reason:
             yield reason
 

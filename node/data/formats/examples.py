@@ -45,6 +45,14 @@ class Example(msgspec.Struct, frozen=True, omit_defaults=True):
         return len(self.prompt) + len(self.completion) + sum(len(text) for text, _ in self.segments) + 4 * len(self.ids)
 
     @property
+    def has_blank_answer(self) -> bool:
+        """Whether a trained answer is only white space, which would teach the model to say nothing."""
+        turns = self.messages[self.context :]
+        answers = [turn for turn in turns if turn["role"] == "assistant" and "weight" not in turn]
+        texts = [turn["content"] for turn in answers if "tool_calls" not in turn]
+        return any(text.isspace() for text in [*texts, self.completion])
+
+    @property
     def system_prompt(self) -> str:
         """The text of the system message with which it begins, or ""."""
         first = self.messages[0] if self.messages else {}

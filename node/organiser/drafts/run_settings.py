@@ -324,7 +324,7 @@ class RunSettings:
         if fields.get("sampling") == 1:  # Older nodes would reject the key.
             del fields["sampling"]
         elif "sampling" not in fields and is_whole:
-            sampling = self.limit.newest("data.sampling", (2, 3) if reader == NEWEST_READER else (2,))
+            sampling = self.limit.newest("data.sampling", (2, 3) if (reader or 0) >= 4 else (2,))
             if sampling is not None:
                 fields["sampling"] = sampling
         may_choose = "converters" not in fields and fields.get("sampling") == 3 and self.allows("data.converters")

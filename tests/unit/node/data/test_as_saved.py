@@ -81,6 +81,32 @@ def test_nan_and_empty_answers_are_not_trained(tmp_path):
     assert sum(report.dropped.values()) == 4
 
 
+@pytest.mark.parametrize("blank", [" ", "\n\n", "\t\r\n", "\u00a0", "\u3000"])
+@pytest.mark.parametrize(
+    "row_of",
+    [
+        lambda text: {"instruction": "q", "output": text},
+        lambda text: {"prompt": "q", "completion": text},
+        lambda text: {"prompt": "q", "chosen": text, "rejected": "b"},
+        lambda text: {"messages": [user("q"), bot(text), user("r"), bot("b")]},
+        lambda text: {"messages": [user("q"), bot([{"type": "text", "text": text}])]},
+        lambda text: {"conversations": [{"from": "human", "value": "q"}, {"from": "gpt", "value": text}]},
+    ],
+)
+def test_an_answer_of_only_white_space_is_left_out_or_reported(tmp_path, row_of, blank):
+    rows = [row_of("a"), row_of(blank)]
+    assert len(chunks_of(tmp_path, rows, NEW.model_copy(update={"reader": 5}), report := Report())) == 1
+    assert report.dropped == {"an answer is only white space": 1}
+    assert len(chunks_of(tmp_path, rows, NEW.model_copy(update={"reader": 4}), report := Report())) == 2
+    assert "1 time: an answer of only white space is trained" in "\n".join(report.lines())
+
+
+def test_white_space_stays_beside_a_tool_call_and_in_an_untrained_answer(tmp_path):
+    call = {"tool_calls": [{"type": "function", "function": {"name": "tide", "arguments": "{}"}}]}
+    rows = [{"messages": [user("q"), bot("\n") | keys, user("r"), bot("a")]} for keys in (call, {"weight": 0})]
+    assert len(chunks_of(tmp_path, rows, NEW.model_copy(update={"reader": 5}), Report())) == 2
+
+
 @pytest.mark.parametrize(
     ("content", "cause"),
     [
