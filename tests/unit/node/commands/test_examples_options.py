@@ -45,7 +45,7 @@ def test_epochs_set_the_budget_and_are_stated_with_what_is_lost(capsys):
         assert "memorises" not in output
     manifest = written()
     assert (manifest["protocol"], manifest["data"]["packing"], manifest["access"]["steerable"]) == (
-        10,
+        12,
         "best-fit",
         True,
     )

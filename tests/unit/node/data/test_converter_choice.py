@@ -63,7 +63,7 @@ def test_only_a_file_for_the_newest_converters_keeps_older_nodes_out(tmp_path, n
 
 @pytest.mark.parametrize(
     ("values", "protocol", "version"),
-    [({}, 11, VERSION), ({"protocol": 10}, 10, SECOND), ({"data.converters": 2}, 10, SECOND)],
+    [({}, 12, VERSION), ({"protocol": 10}, 10, SECOND), ({"data.converters": 2, "data.reader": 4}, 10, SECOND)],
 )
 def test_a_node_derives_the_pinned_text_without_the_cache(tmp_path, values, protocol, version):
     manifest = new_run(pdf_at(tmp_path), **values)
@@ -101,7 +101,7 @@ def test_data_that_stays_cannot_be_converted_anew(tmp_path):
 
 
 def test_private_data_gets_the_newest_converters_unless_the_node_has_trained_on_it(tmp_path):
-    manifest = new_run("private")
+    manifest = new_run("private", **{"data.reader": 4})
     assert manifest.protocol == 10
     table = {**manifest.data, "path": pdf_at(tmp_path)}
     earlier, _ = open_index(config(**table, converters=2), ByteTokenizer())

@@ -255,7 +255,7 @@ def test_bos_starts_text_in_memory():
 )
 def test_a_run_keeps_the_sampling_with_which_it_began(tmp_path, given, sampling):
     put(tmp_path, {f"{name}.jsonl": jsonl(rows(name, 50)) for name in "ab"})
-    table = RunSettings({"data.path": ["a.jsonl"], **given}).data_table(is_bytes=True)
+    table = RunSettings({"data.path": ["a.jsonl"], "protocol": 10, **given}).data_table(is_bytes=True)
     assert table.get("sampling") == sampling
     manifest = build_manifest({"data": table}, digest=False).replace(protocol=10 if sampling == 3 else 8)
     mixture = {"data.path": ["a.jsonl", "b.jsonl"], "data.weights": "1,1"}

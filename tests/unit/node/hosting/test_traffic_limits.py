@@ -37,7 +37,7 @@ def test_a_run_from_elsewhere_keeps_its_settings(host, signed):
 
 
 def test_a_run_that_tunes_itself_may_use_int2_unless_it_is_for_older_nodes(host):
-    for state, words, protocol in [("new", [], 10), ("old", ["--set", "protocol=8"], 8)]:
+    for state, words, protocol in [("new", [], 12), ("old", ["--set", "protocol=8"], 8)]:
         host(*DEMO, "--auto-tune", *words, state=state)
         assert Manifest.load(Path(state, "run.toml")).protocol == protocol
 

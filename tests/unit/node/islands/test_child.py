@@ -24,7 +24,6 @@ from atoll.node.islands.trainer.worker import Worker
 from atoll.node.models.config import DataConfig
 from atoll.node.training.microbatch import out_of_memory
 from atoll.protocol.base.errors import ResourceError
-from tests.support.patching import override
 
 
 class Memory:
@@ -148,8 +147,7 @@ def test_a_text_that_does_not_fit_is_not_read(monkeypatch: pytest.MonkeyPatch, t
 
 def test_who_trains_in_vain_is_told_once_and_again_when_it_comes_back() -> None:
     trainer, said = Supervisor.__new__(Supervisor), list[str]()
-    override(trainer, "_log", lambda event, fields: said.append(fields["message"]))
-    trainer._has_warned = False
+    vars(trainer).update(_log=lambda event, fields: said.append(fields["message"]), _has_warned=False)
     for steps in (0, 1, 0, SKIPS_BEFORE_WARNING, SKIPS_BEFORE_WARNING + 5, 3 * SKIPS_BEFORE_WARNING):
         trainer._warn_of_skipped_steps(steps)
     assert len(said) == 1

@@ -87,7 +87,7 @@ def test_any_other_share_is_refused(text):
 @pytest.mark.parametrize("command", ["manifest new", "plan"])
 def test_a_chat_model_rehearses_for_ten_epochs(make, command):
     tables, said = make(f"{command} {LORA}")
-    assert (tables["data"]["rehearsal"], tables["protocol"]) == (0.1, 10)
+    assert (tables["data"]["rehearsal"], tables["protocol"]) == (0.1, 12)
     assert said.count("rehearsal: 10%") == 1
     assert "memorises" not in said
     manifest = read_draft("run.toml", digest=False)
