@@ -20,7 +20,9 @@ def is_on_battery() -> bool:
     # On Linux, psutil takes the battery of a wireless mouse for that of a desktop PC.
     supplies = [supply for supply in POWER_SUPPLIES.iterdir() if _value(supply, "scope") != "Device"]
     batteries = [supply for supply in supplies if _value(supply, "type") == "Battery"]
-    is_plugged = any(_value(supply, "online") == "1" for supply in supplies if supply not in batteries)
+    # A USB port is also online while it powers a phone. If it powers the laptop, the battery does not discharge.
+    chargers = [supply for supply in supplies if not _value(supply, "type").startswith(("Battery", "USB"))]
+    is_plugged = any(_value(charger, "online") == "1" for charger in chargers)
     return not is_plugged and any(_value(battery, "status") == "Discharging" for battery in batteries)
 
 

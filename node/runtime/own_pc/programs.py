@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
+import sys
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from pathlib import PureWindowsPath
+from pathlib import Path, PureWindowsPath
 
 import psutil
 
@@ -26,6 +28,11 @@ BUSY_CORES = 0.8
 BUSY_SHARE = 0.25
 """The share of all cores that is enough on a small machine, where the trainer leaves a program less than a core."""
 MAX_NAME = 60
+CUT_NAME = 15
+"""Linux keeps only so many bytes of a process's name."""
+LOWEST_PRIORITY = 19
+AFTER_PROGRAM = re.compile(r" --?\w|(?<=\.exe) ", re.IGNORECASE)
+"""Where the program ends in a command line that was rewritten as one string, as by Chromium or Wine."""
 
 
 def plain_name(program: str) -> str:
@@ -39,11 +46,22 @@ def running(names: Sequence[str]) -> str:
     for pid in psutil.pids():
         with contextlib.suppress(psutil.Error):
             process = psutil.Process(pid)
-            # Linux cuts a name to 15 characters, and a game under Proton may replace it by that of a thread.
-            matches = wanted.keys() & map(plain_name, [process.name(), *_arguments(process)[:1]])
+            matches = wanted.keys() & map(plain_name, _names(process))
             if matches and process.status() != psutil.STATUS_ZOMBIE and not _is_atolls(process, _roots()):
                 return f"{wanted[min(matches)]} is running"
     return ""
+
+
+def own_pids(name: str) -> list[int]:
+    """Return this user's running processes that have this short name."""
+    pids = []
+    for pid in psutil.pids():
+        with contextlib.suppress(psutil.Error):
+            process = psutil.Process(pid)
+            is_match = process.name() == name and process.uids().real == os.getuid()
+            if is_match and process.status() != psutil.STATUS_ZOMBIE:
+                pids.append(pid)
+    return pids
 
 
 def foreign_loads(loads: Mapping[int, float]) -> Counter[str]:
@@ -53,7 +71,7 @@ def foreign_loads(loads: Mapping[int, float]) -> Counter[str]:
     for pid, load in loads.items():
         with contextlib.suppress(psutil.Error):
             process = psutil.Process(pid)
-            name = process.name()
+            name = _whole_name(process)
             is_kernel = not _arguments(process) and process.ppid() in (0, 2)  # On Linux, 2 starts the kernel's threads.
             if not (is_kernel or plain_name(name) in COMPOSITORS or _is_atolls(process, roots)):
                 by_name[printable(name, MAX_NAME)] += load  # type: ignore[assignment]
@@ -66,11 +84,48 @@ def is_below_this_process(pid: int) -> bool:
     return False
 
 
+def _names(process: psutil.Process) -> list[str]:
+    """Return a process's name and its program's paths. A game under Proton may take the name of one of its threads."""
+    names = [_whole_name(process), *map(_without_options, _arguments(process)[:1])]
+    with contextlib.suppress(psutil.Error):
+        names.append(process.exe())
+    return names
+
+
+def _whole_name(process: psutil.Process) -> str:
+    """Return a process's name. If Linux has cut it, complete it from the command line."""
+    name: str = process.name()
+    start = os.fsencode(name)
+    if len(start) >= CUT_NAME:
+        for argument in _arguments(process)[:3]:  # A script comes after its interpreter, which may have an option.
+            whole = PureWindowsPath(_without_options(argument)).name
+            if os.fsencode(whole).startswith(start):
+                return whole
+    return name
+
+
+def _without_options(argument: str) -> str:
+    return AFTER_PROGRAM.split(argument, maxsplit=1)[0]
+
+
 def _arguments(process: psutil.Process) -> list[str]:
     try:
-        return process.cmdline()
-    except psutil.Error:
+        if sys.platform != "linux":
+            return process.cmdline()
+        # psutil would split a lone argument at its spaces, such as "games/Tide Tables/start".
+        line = os.fsdecode(Path(f"/proc/{process.pid}/cmdline").read_bytes()).rstrip("\0")
+    except (psutil.Error, OSError):
         return []
+    return line.split("\0") if line else []
+
+
+def _has_lowest_priority(pid: int) -> bool:
+    """Return whether a process asks only for CPU time that nobody else wants, as a file indexer does."""
+    with contextlib.suppress(OSError):
+        if sys.platform == "linux" and os.sched_getscheduler(pid) & ~os.SCHED_RESET_ON_FORK == os.SCHED_IDLE:
+            return True
+        return os.getpriority(os.PRIO_PROCESS, pid) >= LOWEST_PRIORITY
+    return False
 
 
 def _roots() -> set[int]:
@@ -116,7 +171,8 @@ class CpuLoad:
         self._read_at = now
         if is_first:
             return ""
-        loads = foreign_loads({pid: used for pid, used in cores.items() if used > 0.02})
+        busy = {pid: used for pid, used in cores.items() if used > 0.02 and not _has_lowest_priority(pid)}
+        loads = foreign_loads(busy)
         if loads.total() < min(BUSY_CORES, BUSY_SHARE * (os.cpu_count() or 1)):
             return ""
         return f"{loads.most_common(1)[0][0]} is using the CPU"

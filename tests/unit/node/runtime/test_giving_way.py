@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
+import subprocess
 import sys
 import threading
 from types import SimpleNamespace
@@ -223,6 +225,72 @@ def test_the_load_on_the_cpu_is_that_of_other_programs_together(monkeypatch, sta
 def test_a_program_is_found_by_its_whole_name(start, program, given, is_found):
     start(program)
     assert programs.running(["atest-other", given]) == (f"{given} is running" if is_found else "")
+
+
+@contextlib.contextmanager
+def waiting(first_argument, program, monkeypatch):
+    """Run a program without arguments, as a launcher does, until it has echoed a line and the block ends."""
+    monkeypatch.setattr(programs, "_roots", set)  # It is a child of this process.
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+    with subprocess.Popen([first_argument], executable=program, **pipes) as process:
+        process.stdin.write(b"\n")
+        process.stdout.readline()
+        yield process.pid
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux cuts names")
+@pytest.mark.parametrize(
+    ("name", "first_argument"),
+    [
+        ("atest-TideTablesSimulator", "games/atest-Tide Tables/atest-TideTablesSimulator"),
+        ("atest-Tide Tables Simulator", "games/atest-Tide Tables Simulator"),
+        ("atest-潮汐表のシミュレーター", "games/atest-Tide Tables/atest-潮汐表のシミュレーター"),
+        ("atest-TideTablesSimulator.exe", "C:\\atest-Tide Tables\\atest-TideTablesSimulator.exe"),
+        ("atest-TideTablesSimulator.exe", "C:\\atest-Tide Tables\\atest-TideTablesSimulator.exe /windowed"),
+        ("atest-TideTablesSimulator", "games/atest-TideTablesSimulator --saves=/home/atest-Tide"),
+    ],
+)
+def test_a_long_name_is_found_in_a_lone_argument_with_spaces(tmp_path, monkeypatch, name, first_argument):
+    (tmp_path / name).symlink_to(shutil.which("cat"))
+    with waiting(first_argument, tmp_path / name, monkeypatch) as pid:
+        assert programs.running([name]) == f"{name} is running"
+        assert programs.running(["atest-Tide"]) == ""
+        assert programs.foreign_loads({pid: 1}) == {name: 1}
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux names a process after its script")
+def test_a_script_with_a_long_name_is_found(tmp_path, monkeypatch):
+    launcher = tmp_path / "Tide Tables" / "atest-start-tide-tables.sh"
+    script(launcher, "read line; echo; read line")
+    with waiting(launcher, launcher, monkeypatch):
+        assert programs.running([launcher.name]) == f"{launcher.name} is running"
+
+
+@pytest.mark.parametrize(("priority", "counts"), [(18, True), (19, False), ("idle", False)])
+def test_a_program_at_the_lowest_priority_counts_on_the_gpu_but_not_on_the_cpu(monkeypatch, start, priority, counts):
+    indexer = start("indexer")
+    if priority != "idle":
+        os.setpriority(os.PRIO_PROCESS, indexer, priority)
+    elif sys.platform == "linux":
+        os.sched_setscheduler(indexer, os.SCHED_IDLE, os.sched_param(0))
+    else:
+        pytest.skip("only Linux has SCHED_IDLE")
+    monkeypatch.setattr(programs, "_cpu_seconds", iter([{indexer: 0.0}, {indexer: 1000.0}]).__next__)
+    load = programs.CpuLoad()
+    assert [load.read(), load.read()] == ["", "indexer is using the CPU" if counts else ""]
+    FakeNvml(monkeypatch).cards[0].loads = [(indexer, 90)]
+    assert GpuLoad().read() == "indexer is using the GPU"
+
+
+@pytest.mark.parametrize("kind", ["USB", "USB_PD"])
+def test_a_port_that_charges_a_phone_is_no_charger(tmp_path, kind):
+    supply(tmp_path, "ucsi-source-psy-USBC000:001", type=kind, scope="System", online=1)
+    supply(tmp_path, "BAT0", type="Battery", status="Not charging")
+    assert not power.is_on_battery()  # The port powers the laptop.
+    supply(tmp_path, "BAT0", status="Discharging")
+    assert power.is_on_battery()
+    supply(tmp_path, "AC", type="Mains", online=0)
+    assert power.is_on_battery()
 
 
 def test_windows_programs_are_found_from_wsl(tmp_path):
