@@ -259,7 +259,8 @@ def write_user_unit(run_id: str, words: list[str], state: Path | None = None, *,
     text = _unit(USER_UNIT, run_id, ["node", *words], variables, private, NODE_FINAL_CODES)
     is_written = write_editable(file, text, is_private=True)
     # `enable` reloads the unit, but its `--now` would leave a running node with its old options.
-    start = f"systemctl --user enable {name} && systemctl --user restart {name} && loginctl enable-linger"
+    start = f"systemctl --user enable {name} && systemctl --user restart {name}"
+    start += " && loginctl enable-linger $USER"  # A shell in WSL2 has no session from which logind could tell the user.
     return Service(file, start, f"journalctl --user -f -u {name}", is_written)
 
 

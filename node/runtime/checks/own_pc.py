@@ -20,8 +20,7 @@ SYSTEM_UNITS = Path("/etc/systemd/system")
 def check_own_pc(options: NodeOptions, *, has_gpu: bool) -> list[Finding]:
     """Return the findings that apply to this machine and these options. This blocks for seconds."""
     findings = _check_signals(GivingWay(options.give_way, options.pause_for, has_gpu))
-    if sleep_lock.ways():
-        findings.append(_check_sleep())
+    findings += [_check_sleep(way) for way in sleep_lock.ways()]
     if windows.is_wsl():
         findings += _check_wsl_service()
     return findings
@@ -51,11 +50,18 @@ def _check_signals(watch: GivingWay) -> list[Finding]:
     return findings
 
 
-def _check_sleep() -> Finding:
-    refusal = sleep_lock.refusal()
-    if refusal:
-        return _warning("sleep", refusal)
-    return Finding("sleep", "ok", "the node can keep this computer awake while it trains")
+def _check_sleep(way: sleep_lock.Way) -> Finding:
+    program = os.path.basename(way.command[0])
+    why = sleep_lock.refusal(way)
+    if why and way.fix:
+        return _warning("sleep", sleep_lock.describe_refusal(way, why))
+    if why:
+        message = f"{program} has failed ({why}), but no login screen or timer of logind suspends this computer"
+        return Finding("sleep", "skipped", message)
+    message = f"{program} grants a lock against sleep, which a node holds while it trains on mains power"
+    if program == "systemd-inhibit" and way.fix:
+        message += ". A service may get it only while its user is logged in at this computer"
+    return Finding("sleep", "ok", message)
 
 
 def _check_wsl_service() -> list[Finding]:
