@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import os
+from types import SimpleNamespace
 
 import pytest
 
 from atoll.node.islands.device_survey import Survey
+from atoll.node.runtime.own_pc.sleep_lock import Way, describe_refusal
 from tests import cuda
+from tests.real.harness import Process
 
 from . import __main__ as runner
 
@@ -24,6 +27,12 @@ def test_without_a_card_it_fails_with_the_reason(monkeypatch, capsys):
     monkeypatch.setattr(runner, "survey_devices", lambda: Survey(problem="the driver is too old", fix="update it"))
     assert runner.main([]) == 7
     assert "need an NVIDIA or AMD GPU: the driver is too old; update it" in capsys.readouterr().err
+
+
+def test_a_refused_sleep_lock_fails_no_check_that_expects_no_warning():
+    refusal = describe_refusal(Way(("systemd-inhibit",), "log in"), "Access denied")
+    warnings = [{"event": "warning", "message": message} for message in (refusal, "the trainer has failed")]
+    assert Process.all(SimpleNamespace(poll=lambda: warnings), "warning") == warnings[1:]
 
 
 @pytest.mark.slow

@@ -147,6 +147,11 @@ def _prepare(network: str | None) -> None:
         enter(network)
 
 
+def is_about_this_machine(event: Event) -> bool:
+    """Return whether an event only says that the system has refused a sleep lock, as logind does over SSH."""
+    return event["event"] == "warning" and str(event.get("message")).startswith("this computer may go to sleep")
+
+
 class Process:
     """One ``atoll`` process in a session of its own, with what it wrote and logged.
 
@@ -190,11 +195,9 @@ class Process:
         return self.events
 
     def all(self, event: str, **fields: Any) -> list[Event]:
-        """Its events of that name and with those fields so far."""
-        return [
-            found for found in self.poll()
-            if found["event"] == event and all(found.get(key) == value for key, value in fields.items())
-        ]  # fmt: skip
+        """Its events of that name and with those fields so far, except warnings about the tester's own machine."""
+        named = [found for found in self.poll() if found["event"] == event and not is_about_this_machine(found)]
+        return [found for found in named if all(found.get(key) == value for key, value in fields.items())]
 
     def last(self, event: str) -> Event | None:
         found = self.all(event)
