@@ -27,7 +27,7 @@ MAX_TEXT = 1 << 14
 
 
 class Succession(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """States that ``run`` replaces the ``earlier`` runs, of which the newest is last."""
+    """States that ``run`` replaces the ``earlier`` runs, of which the one that it continues is last."""
 
     run: Digest
     earlier: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=MAX_EARLIER)]

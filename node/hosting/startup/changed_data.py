@@ -16,6 +16,7 @@ from atoll.protocol.base.errors import DataChanged, DataError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES, locate_pieces, read_list
 from atoll.protocol.sync.file_list import local_paths, parse_index, walk
+from atoll.protocol.wire import succession
 
 from ..folder import HostFolder
 from ..options import RunOptions, ServerOptions
@@ -122,6 +123,8 @@ def _new_runs(host: Host, planned: RunOptions) -> list[str]:
         server["listen"] = host.options.listen
     state = next(str(folder.path) for folder in host.folder.later_folders() if not os.path.lexists(folder.path))
     server["state"] = state
+    if host.given.call.after is not None or (host.folder.path / succession.FILE).exists():
+        server["after"] = str(host.folder.path)  # The nodes that have followed to this run would otherwise stay in it.
     if (host.settings.until or 0) < time.time():
         planned = replace(planned, until=None)
     continued = replace(
