@@ -7,6 +7,7 @@ from typing import Annotated
 
 import msgspec
 
+from atoll.node.models import cached_weights
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import AddressError, StateError
 from atoll.protocol.base.state_folder import folder_error
@@ -25,6 +26,8 @@ class Lineage(msgspec.Struct, frozen=True):
     """The owner of the run that the volunteer has chosen last. It is empty until the node has that run's manifest."""
     moving_to: str | None = None
     """The address of the last run, until the state folder has been cleared for it."""
+    old_weights: tuple[Annotated[str, msgspec.Meta(pattern=cached_weights.NAME)], ...] = ()
+    """The files that earlier runs have left in the cache. Each goes once no run on this machine needs it."""
 
     @property
     def has_moved(self) -> bool:
@@ -36,7 +39,7 @@ class Lineage(msgspec.Struct, frozen=True):
         The first run stays first, because a service goes on naming the ``--data`` that was meant for it.
         """
         before = self.runs[: self.runs.index(run)] if run in self.runs else self.runs
-        return Lineage((*before, run))
+        return Lineage((*before, run), old_weights=self.old_weights)
 
     def why_not_next(self, shown: ShownRun) -> str:
         """Return why the node must not go on to another run that its page shows, or an empty string."""

@@ -21,7 +21,7 @@ from .builtin import BuiltinSpec
 from .config import HFModelConfig, ModelConfig
 from .cuts import balanced_cuts, block_ranges, parse_cuts, projection
 from .files import MissingFile, folder_of, read_settings
-from .huggingface.hf import HFSpec, derived_file, read_pretrained
+from .huggingface.hf import HFSpec, float32_copy, read_pretrained
 from .huggingface.lora import LoraSpec
 from .layer_files import EMBEDDING, HEAD, layer_of
 from .spec import Floats, ModelSpec
@@ -234,8 +234,8 @@ class StagedSpec(ModelSpec):
         pins = self.config.pins()
         if self.has_adapters or "weights" not in pins or "initial" in pins:
             return None
-        added = self.config.to_table().get("added_rows")
-        return derived_file(".float32", pins["config"].digest, pins["weights"].digest, pins["weights"].span, added)
+        assert isinstance(self.config, HFModelConfig)  # No other model pins weights.
+        return float32_copy(self.config)
 
     def build(self, flat: torch.Tensor, frozen_dtype: torch.dtype | None = None) -> Network:
         from .stage_network import JoinedStages, build_stage

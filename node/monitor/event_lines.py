@@ -396,7 +396,7 @@ _LINES: dict[str, Callable[[dict[str, Any]], str | None]] = {
     "rest": _describe_rest,
     "next_run": lambda event: (
         f"following the owner to run {str(event.get('run'))[:12]}; the files of run {str(event.get('left'))[:12]} "
-        "have been removed"
+        "have been removed from the state folder"
     ),
     "warning": lambda event: None if event.get("for_organiser") else f"warning: {event.get('message')}",
     "exit": lambda event: f"exiting: {event.get('reason') or 'done'}",

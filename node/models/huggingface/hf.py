@@ -248,8 +248,15 @@ class HFSpec(ModelSpec):
 
     @property
     def _initial_file(self) -> Path:
-        config = self.config
-        return derived_file(".float32", config.config_hash, config.weights_hash, config.multimodal, config.added_rows)
+        return float32_copy(self.config)
+
+
+def float32_copy(config: HFModelConfig) -> Path:
+    """Return the place in the cache for the pretrained weights as one vector, or for those of its stage."""
+    if config.stage is not None:
+        weights = config.pins()["weights"]
+        return derived_file(".float32", config.config_hash, weights.digest, weights.span, config.added_rows)
+    return derived_file(".float32", config.config_hash, config.weights_hash, config.multimodal, config.added_rows)
 
 
 def read_pretrained(spec: ModelSpec, path: Path, load: Callable[[], Any], out: Floats) -> Floats:

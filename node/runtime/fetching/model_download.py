@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from atoll.node.hub.access import OnProgress, cache_home, check_space
+from atoll.node.models.cached_weights import note_user
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, HFModelConfig
 from atoll.node.models.files import MissingFile, Pin, cache_errors, link, obtain, stored
@@ -57,6 +58,8 @@ async def fetch_model(
         while (file := await aside(partial(_first_missing, pin, on_progress))) is not None:
             await _fetch_from_peers(file, transport, bootstrap, folder / "downloads", on_progress, timeout)
 
+    if builds:
+        await aside(partial(note_user, folder))
     pins = model.pins()
     if "config" in pins:
         await fetch(pins.pop("config"))

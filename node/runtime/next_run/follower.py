@@ -109,6 +109,7 @@ class Follower:
             node.cancel()
             await _outlast_signals(node)
         self._position.learn_owner()
+        self._position.remove_old_weights()
         if node.cancelled():
             looking.result()
             return None
@@ -193,6 +194,7 @@ class Follower:
 
     async def _look(self) -> None:
         position = self._position
+        position.remove_old_weights()
         try:
             shown = await aside(partial(resolver.ask_and_note, position.page))
         except PageDown:  # That is usual between two runs.

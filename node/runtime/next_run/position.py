@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -11,7 +10,8 @@ from atoll.node.lookup import directions, resolver
 from atoll.node.lookup.lineage import Lineage, read_lineage, write_lineage
 from atoll.node.lookup.memory import PageMemory
 from atoll.node.lookup.page import ShownRun, page_url
-from atoll.protocol.base.errors import ManifestError, UsageError
+from atoll.node.models.cached_weights import remove_weights, user_folders, weights_of
+from atoll.protocol.base.errors import AtollError, UsageError
 from atoll.protocol.base.state_folder import default_state
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.address import RunAddress, is_page_url, read_address
@@ -75,10 +75,19 @@ class Position:
         """Remember the owner, once the folder has the run's manifest."""
         if self.lineage.owner:
             return
-        with contextlib.suppress(ManifestError):
-            manifest = Manifest.load(self.folder / MANIFEST_FILE)
-            if manifest.run_id == self.address.run_id:  # The id covers the owner.
-                self._keep(replace(self.lineage, owner=manifest.owner))
+        manifest = _manifest_in(self.folder, self.run)  # The id covers the owner.
+        if manifest is not None:
+            self._keep(replace(self.lineage, owner=manifest.owner))
+
+    def remove_old_weights(self) -> None:
+        """Clear the cache of earlier runs' weights, once the present run's manifest tells which of them it needs."""
+        if not self.lineage.old_weights or _manifest_in(self.folder, self.run) is None:
+            return
+        manifests = filter(None, map(_manifest_in, {self.folder, *user_folders()}))
+        needed = {name for manifest in manifests for name in weights_of(manifest, with_hub=True)}
+        remaining = remove_weights(self.lineage.old_weights, needed)
+        if remaining != self.lineage.old_weights:
+            self._keep(replace(self.lineage, old_weights=remaining))
 
     def refresh(self, shown: ShownRun) -> None:
         """Take the servers and the invitation that the page shows for the present run."""
@@ -97,7 +106,12 @@ class Position:
     def _finish_move(self, address: RunAddress) -> None:
         left = self.lineage.runs[-2]
         self.address = address
-        hand_over(self._state or default_state(left), self.folder, left)
+        old_folder = self._state or default_state(left)
+        manifest = _manifest_in(old_folder, left)
+        if manifest is not None:  # It is about to go, and nothing else names the run's weights.
+            old_weights = sorted({*self.lineage.old_weights, *weights_of(manifest)})
+            self._keep(replace(self.lineage, old_weights=tuple(old_weights)))
+        hand_over(old_folder, self.folder, left)
         directions.remember(address, self._state, self.page)
         self._memory.write(address)
         self._keep(replace(self.lineage, moving_to=None))
@@ -115,6 +129,15 @@ class Position:
     def _keep(self, lineage: Lineage) -> None:
         write_lineage(self.lineage_file, lineage)
         self.lineage = lineage
+
+
+def _manifest_in(folder: Path, run: str | None = None) -> Manifest | None:
+    """Return the manifest of a state folder, unless it has none, or that of another run than ``run``."""
+    try:
+        manifest = Manifest.load(folder / MANIFEST_FILE)
+    except AtollError:
+        return None
+    return manifest if run in (None, manifest.run_id.hex()) else None
 
 
 def _page_of(run: RunAddress, state: Path | None) -> str:

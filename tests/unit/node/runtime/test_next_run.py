@@ -11,6 +11,9 @@ from atoll.__main__ import run
 from atoll.node.lookup import resolver
 from atoll.node.lookup.memory import PageMemory
 from atoll.node.lookup.page import ShownRun
+from atoll.node.models import cached_weights, files
+from atoll.node.models.config import read_model_table
+from atoll.node.models.huggingface.hf import float32_copy
 from atoll.node.monitor.console import LogStyle
 from atoll.node.runtime.next_run import attempt, follower, position
 from atoll.node.runtime.next_run.attempt import Attempt, Outcome
@@ -53,7 +56,7 @@ def follow(tmp_path, monkeypatch, capsys):
 
     async def take_part(self):
         address = RunAddress.parse(read_address(self.words[-1]))
-        manifest = next(one for one in (OLD, A, B, C) if one.run_id == address.run_id)
+        manifest = next(one for one in (OLD, A, B, C, *follow.more_runs) if one.run_id == address.run_id)
         files = {file.name for file in self.folder.glob("*")}
         starts.append(SimpleNamespace(name=manifest.name, address=address, files=files, **vars(self)))
         outcome, *later = steps.pop(0)
@@ -71,6 +74,8 @@ def follow(tmp_path, monkeypatch, capsys):
         return SimpleNamespace(code=code, text=out + err, starts=[*starts], runs=[start.name for start in starts])
 
     answers, steps, starts = [], [], []
+    follow.more_runs = []
+    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
     monkeypatch.setattr(resolver, "ask_and_note", ask)
     monkeypatch.setattr(Attempt, "run", take_part)
@@ -114,6 +119,83 @@ def test_it_refuses_any_other_run_once_and_keeps_waiting(follow, answer, refusal
     assert done.runs == ["a", "b", "c"]
     assert done.text.count(refusal) == 1
     assert f"stop this node and then run `rm {PageMemory(URL, None).file}` and start again" in done.text
+
+
+@pytest.fixture
+def continued(follow, tmp_path):
+    """Return a function that signs a run with initial weights, and puts them into the cache as its node would."""
+
+    def continued(name, weights):
+        (tmp_path / "weights").write_text(weights)
+        digest = files.add_part({files.INITIAL_FILE: tmp_path / "weights"})
+        files.folder_of(files.Pin("initial", digest))
+        model = {"init_from": "earlier", "initial_hash": digest}
+        follow.more_runs.append(Manifest.make(name, parameters=1000, theta0="0" * 64, model=model).sign(OWNER))
+        return follow.more_runs[-1]
+
+    return continued
+
+
+def weights_in(cache):
+    contents = {file.read_text() for file in cache.rglob("*") if file.is_file()}
+    return {content for content in contents if content.startswith("weights")}
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+def test_the_weights_of_earlier_runs_leave_the_cache(follow, continued, tmp_path, monkeypatch, has_links):
+    def refuse(*_):
+        raise OSError("no links on this drive")
+
+    if not has_links:
+        monkeypatch.setattr(files.os, "symlink", refuse)
+        monkeypatch.setattr(files.os, "link", refuse)
+    a, b, c, _ = (continued(name, f"weights {name}") for name in ("a", "b", "c", "of nobody's run"))
+    follow(shown(a), (OVER, shown(b, a)), (OVER, shown(c, a, b)), (STOPPED,))
+    assert weights_in(tmp_path / "cache") == {"weights c", "weights of nobody's run"}
+
+
+def test_weights_stay_until_the_next_run_is_known_not_to_need_them(follow, continued, tmp_path):
+    a, b, c = continued("a", "weights a"), continued("b", "weights a"), continued("c", "weights c")
+    follow(shown(a), (OVER, shown(b, a)), (Outcome(4, "no ticket"), shown(b, a, phase=1)), (STOPPED,))
+    assert weights_in(tmp_path / "cache") == {"weights a", "weights c"}
+    follow(shown(c, a, b), (STOPPED,))
+    assert weights_in(tmp_path / "cache") == {"weights c"}
+
+
+@pytest.mark.parametrize("is_default", [True, False])
+def test_weights_stay_while_another_node_needs_them(follow, continued, tmp_path, is_default):
+    a, b, other = continued("a", "weights a"), continued("b", "weights b"), continued("other", "weights a")
+    folder = default_state(other.run_id) if is_default else tmp_path / "elsewhere"
+    folder.mkdir(parents=True)
+    (folder / "manifest.toml").write_text(other.to_toml())
+    if not is_default:
+        cached_weights.note_user(folder)
+    follow(shown(a), (OVER, shown(b, a)), (STOPPED,))
+    assert weights_in(tmp_path / "cache") == {"weights a", "weights b"}
+    (folder / "manifest.toml").unlink()
+    follow(shown(b, a), (STOPPED,))
+    assert weights_in(tmp_path / "cache") == {"weights b"}
+
+
+@pytest.mark.parametrize("revision", [None, "a" * 40])
+def test_a_base_from_peers_goes_with_its_float32_copy_and_one_from_the_hub_stays(follow, tmp_path, revision):
+    pytest.importorskip("transformers")
+    (tmp_path / "base").write_text("weights of the base")
+    digest = files.add_part({files.SINGLE_WEIGHTS: tmp_path / "base"})
+    model = {"source": "hf", "name": "owner/base", "config_hash": "0" * 64, "weights_hash": digest}
+    model |= {"revision": revision} if revision else {}
+    with files.new_file(float32_copy(read_model_table(model))) as copy:
+        copy.write_text("weights as float32")
+    first = Manifest.make("first", parameters=1000, theta0="0" * 64, model=model).sign(OWNER)
+    follow.more_runs.append(first)
+    follow(shown(first), (OVER, shown(B, first)), (STOPPED,))
+    assert len(weights_in(tmp_path / "cache")) == (2 if revision else 0)
+
+
+def test_it_goes_on_to_a_corrected_run_and_not_back_to_the_wrong_one(follow):
+    corrected, wrong = shown(C, B, A), shown(B, A)
+    assert follow(shown(A), (OVER, wrong), (None, corrected), (STOPPED,)).runs == ["a", "b", "c"]
+    assert follow(wrong, (STOPPED,)).runs == ["c"]
 
 
 def test_it_returns_to_a_run_that_is_extended(follow):
