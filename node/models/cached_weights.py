@@ -37,7 +37,7 @@ def note_user(folder: Path) -> None:
 
 def user_folders() -> list[Path]:
     """Return the state folders that may use the cache. Up to 0.10.0, nodes left no note, so all default ones count."""
-    folders = []
+    folders: list[Path] = []
     with contextlib.suppress(OSError, AtollError):
         folders += state_home().iterdir()
     for note in (cache_home() / _USERS).glob("[0-9a-f]*"):
