@@ -152,10 +152,25 @@ PRETRAINED_10 = [
     f"{TUNING} --protocol 10 --lora 4",
     "manifest new --protocol 10 --tokenizer base --data text --tokens 5M",
 ]
+BUILT_IN_11 = [
+    f"{TEXT} --protocol 11",
+    f"{TEXT} --protocol 11 --tokens 20M --nodes 8 --admit earned --set audit.auditor={AUDITOR}",
+    f"{TEXT} --protocol 11 --tokens 20M --stages 2",
+    "manifest new --protocol 11 --data pages",
+    "manifest new --protocol 11 --data pages --set data.scripts=true",
+    "manifest new --protocol 11 --data pages:0.7 --data text:0.3 --tokens 20M --nodes 4",
+    "manifest new --protocol 10 --data pages",
+    f"{PLAN} --preset 10m --nodes 8 --tokens 200M --set protocol=11",
+]
+PRETRAINED_11 = [
+    f"{TUNING} --protocol 11 --lora 4",
+    f"{TUNING} --protocol 11 --lora 4 --nodes 8 --codec int2",
+]
 CASES = {
     "0.7.0": {"built-in": BUILT_IN, "pretrained": PRETRAINED, "own module": list(map(json.dumps, OWN_MODULE))},
     "0.8.0": {"built-in": BUILT_IN_9, "pretrained": PRETRAINED_9},
     "0.9.0": {"built-in": BUILT_IN_10, "pretrained": PRETRAINED_10},
+    "0.10.0": {"built-in": BUILT_IN_11, "pretrained": PRETRAINED_11},
 }
 """The groups of cases that each release has recorded."""
 
@@ -168,6 +183,10 @@ def write_inputs(folder, group):
     for part in range(24):
         rows = ({"text": f"boat {part} sails to island {n} at noon"} for n in range(200))
         (folder / f"parts/{part}.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    (folder / "pages").mkdir()
+    for page in range(4):
+        paragraphs = "".join(f"<p>buoy {page} drifts {n} metres a day</p>" for n in range(900))
+        (folder / f"pages/{page}.html").write_text(f"<!DOCTYPE html><html><body>{paragraphs}</body></html>")
     (folder / "chats").mkdir()
     turns = ([("user", f"the reef {n}"), ("assistant", "quiet tide")] for n in range(300))
     rows = ({"messages": [{"role": role, "content": text} for role, text in chat]} for chat in turns)

@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 
 from .json_fields import fields
-from .released import extract
+from .released import extract, releases
 from .runs import RUNS, runs_in
 
 BY_CHANCE = (
@@ -43,5 +43,5 @@ def record(version, folder, names):
 
 
 if __name__ == "__main__":
-    possible = [name for name, first in RUNS.items() if first <= sys.argv[1]]
+    possible = [name for name, first in RUNS.items() if sys.argv[1] in releases(first)]
     record(sys.argv[1], Path(sys.argv[2]).resolve(), sys.argv[3:] or possible)

@@ -17,6 +17,7 @@ COMMITS = {
     "0.7.0": "5814e47a",
     "0.8.0": "439b902f",
     "0.9.0": "d1278250",
+    "0.10.0": "a41105d7",
 }
 FIXTURES = {
     "0.1.0": TREE / "tests/fixtures/v1",
@@ -28,6 +29,7 @@ FIXTURES = {
     "0.7.0": TREE / "tests/fixtures/v8",
     "0.8.0": TREE / "tests/fixtures/v9",
     "0.9.0": TREE / "tests/fixtures/v10",
+    "0.10.0": TREE / "tests/fixtures/v11",
 }
 PROTOCOLS = {
     "0.1.0": 1,
@@ -39,8 +41,17 @@ PROTOCOLS = {
     "0.7.0": 8,
     "0.8.0": 9,
     "0.9.0": 10,
+    "0.10.0": 11,
 }
 """The newest protocol version that each release speaks."""
+NEXT_PROTOCOL = max(PROTOCOLS.values()) + 1
+"""The version that a new feature needs. ``python -m tests.releases.released`` prints it."""
+
+
+def releases(first, last=None):
+    """Return the releases from ``first`` to ``last`` or to the newest. As text, 0.10.0 would sort before 0.9.0."""
+    ordered = list(COMMITS)
+    return ordered[ordered.index(first) : ordered.index(last) + 1 if last else None]
 
 
 def extract(version, folder):
@@ -50,3 +61,7 @@ def extract(version, folder):
     folder.mkdir(parents=True, exist_ok=True)
     subprocess.run(["tar", "-x"], input=archive.stdout, cwd=folder, check=True)
     return folder / "src"
+
+
+if __name__ == "__main__":
+    print(NEXT_PROTOCOL)
