@@ -16,6 +16,7 @@ from atoll.node.training.optimizer_state import fill, parts_of
 from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.rules.inner_optimizers import ADAMW, INNER_OPTIMIZERS
 from atoll.protocol.rules.versions import NEWEST_PROTOCOL, lowest_version
+from tests.releases.released import NEXT_PROTOCOL
 
 SHAPE = (64, 128)
 VARIANTS = [(name, bits) for name, spec in INNER_OPTIMIZERS.items() for bits in spec.state_bits]
@@ -67,7 +68,7 @@ def test_no_released_node_accepts_a_name_that_it_lacks(name):
     if name in ("muon", "adamw", "adamw8bit"):
         assert version == 1
     else:
-        assert version > 9, "0.8.0 speaks protocol 9, and would call the manifest invalid"
+        assert version >= NEXT_PROTOCOL, "a release speaks that version, and would call the manifest invalid"
         assert version <= NEWEST_PROTOCOL, "raise NEWEST_PROTOCOL in protocol/rules/versions.py"
 
 
