@@ -16,7 +16,7 @@ from atoll.protocol.rules.manifest import Manifest
 from ..releases.driver import ROUNDS
 from ..releases.json_fields import lost
 from ..releases.record_outputs import BY_CHANCE
-from ..releases.released import COMMITS, CURRENT, FIXTURES, extract
+from ..releases.released import COMMITS, CURRENT, FIXTURES, extract, releases
 from ..releases.runs import RUNS, runs_in
 from .harness import disagreements
 
@@ -49,10 +49,8 @@ def lost_fields(run, outputs, maker=None):
     Releases after the ``maker`` of the run do not count, because their own runs have features that this one lacks.
     """
     problems = []
-    for version, folder in FIXTURES.items():
-        if not RUNS[run] <= version <= (maker or version):
-            continue
-        for label, released in json.loads((folder / f"outputs/{run}.json").read_text()).items():
+    for version in releases(RUNS[run], maker):
+        for label, released in json.loads((FIXTURES[version] / f"outputs/{run}.json").read_text()).items():
             if label.startswith(BY_CHANCE) and label not in outputs:
                 continue
             found = lost(released, outputs[label], label) if label in outputs else [f"{label} is gone"]
@@ -89,13 +87,14 @@ def assert_are_audited_and_agree(nodes):
     assert [commit for commit in shared if first[commit] != second[commit]] == []
 
 
-def test_a_released_node_and_a_current_node_pass_a_current_auditor_and_follow_a_change(tmp_path, sources):
+@pytest.mark.parametrize("version", [pytest.param("0.9.0", marks=pytest.mark.long), "0.10.0"])
+def test_a_released_node_and_a_current_node_pass_a_current_auditor_and_follow_a_change(tmp_path, sources, version):
     with runs_in(tmp_path, sources) as runs:
-        nodes = runs.audited({"first": CURRENT, "0.9.0": "0.9.0"}, maker="0.9.0")
+        nodes = runs.audited({"first": CURRENT, version: version}, maker=version)
     assert_are_audited_and_agree(nodes)
     assert [contributors(node, phase=1) for node in nodes] == [{each.peer for each in nodes}] * 2
     assert runs.outputs["verify"][0]["ok"]
-    assert lost_fields("audited", runs.outputs, "0.9.0") == []
+    assert lost_fields("audited", runs.outputs, version) == []
 
 
 @pytest.mark.long
@@ -130,6 +129,7 @@ def test_a_stranger_earns_its_seat_at_a_server_of_another_version(tmp_path, sour
         ("0.7.0", 8, None),
         ("0.8.0", 9, "int2"),
         ("0.9.0", 10, None),
+        ("0.10.0", 10, None),
     ],
 )
 def test_a_released_node_and_a_current_node_follow_a_change_of_a_run_that_the_release_has_planned(
@@ -288,6 +288,17 @@ def test_a_released_node_and_a_current_node_rehearse_in_one_run(tmp_path, source
     assert disagreements(nodes) == []
     assert [contributors(node) for node in nodes] == [{each.peer for each in nodes}] * 2
     assert lost_fields("rehearsed", runs.outputs, "0.8.0") == []
+
+
+@pytest.mark.long
+def test_a_released_node_and_a_current_node_train_converted_mail_and_follow_to_the_next_run(tmp_path, sources):
+    with runs_in(tmp_path, sources) as runs:
+        nodes = runs.followed({"first": CURRENT, "0.10.0": "0.10.0"}, maker="0.10.0")
+    assert Manifest.load(tmp_path / "host/run.toml").protocol == 11
+    assert [len({event["run"] for event in node.all("start")}) for node in nodes] == [2, 2]
+    assert [contributors(node) for node in nodes] == [{each.peer for each in nodes}] * 2
+    assert runs.outputs["verify"][0]["ok"]
+    assert lost_fields("followed", runs.outputs, "0.10.0") == []
 
 
 @pytest.mark.long

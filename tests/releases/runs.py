@@ -17,11 +17,12 @@ from unittest import mock
 import numpy as np
 
 from atoll.protocol.audit.book import AuditBook
+from atoll.protocol.audit.records import ShortRecord
 
 from ..real.harness import LOOPBACK, START, place, until
 from ..support.mock_hub_uploads import TOKEN, UploadHub
 from ..support.receiver import receiver
-from .driver import HERE, ROUNDS, SMALL, Driver, page_of, reach, write_rows
+from .driver import HERE, ROUNDS, SMALL, Driver, free_address, page_of, reach, write_rows
 from .released import CURRENT, FIXTURES, TREE
 
 RUNS = {
@@ -43,6 +44,8 @@ RUNS = {
     "audited": "0.9.0",
     "cheated": "0.9.0",
     "earned": "0.9.0",
+    "followed": "0.10.0",
+    "shortened": "0.10.0",
 }
 """The first release that can perform each run."""
 STAGES = 'robust = true\n[stages]\ncount = 2\n[access]\nadmit = "ticket"\n'
@@ -62,6 +65,7 @@ AUDITED = ("--audit", "--device", "cpu", "--every", 0, "--codec", "int2", "--ove
 """The options of a run whose server's observer audits it."""
 SLOW_LINK = ("--max-upload", "128kbit")
 """Limits the rounds that pass while an auditor starts its trainer, and so the number of stored commits."""
+FOLLOWER = ("--listen", LOOPBACK, "--device", "cpu", "--threads", 1, "--name", "follower", "--log", "quiet")
 COUNTED_ROUNDS = 24
 """The budget of the run ``counted``, in planned rounds."""
 SHORT_DAY = 192
@@ -104,6 +108,11 @@ def write_bases():
 def audited_peers(folder):
     """Return the peers about which a state folder holds an auditor's record."""
     return {signed.subject for signed in AuditBook.read(folder).all()}
+
+
+def short_peers(folder):
+    """Return the peers that the records of a state folder credit with only a share of their tokens."""
+    return {signed.subject for signed in AuditBook.read(folder).all() if isinstance(signed.record, ShortRecord)}
 
 
 def has_pace(run):
@@ -566,6 +575,54 @@ class Runs(Driver):
         self.stop("a host", host)
         self.json("verify", "verify", "host")
         return nodes
+
+    def followed(self, versions, maker=None):
+        """Train converted mail and pages, and then the owner's next run, with nodes that follow. Return the nodes.
+
+        The folder ``waiting`` is a copy of the first node's from between the two runs.
+        """
+        shutil.copytree(FIXTURES["0.10.0"] / "letters", "letters")
+        both = ("--set=round.quorum=2", "--no-observer", "--no-audit")
+        host, address = self.host("--http", free_address(), maker=maker, plan=("--data", f"{HERE}/letters", *both))
+        nodes = [
+            self.start(name, "node", page_of(host), "--follow", "--state", f"{HERE}/{name}", *FOLLOWER, version=of)
+            for name, of in versions.items()
+        ]
+        reach([host, *nodes], ROUNDS, phase=0)
+        for node in nodes:
+            node.wait_for("rest", state="waiting")
+        self.json("status --state", "status", "--state", nodes[0].name)
+        self.json("status ADDRESS", "status", address)
+        shutil.copytree(nodes[0].state, "waiting")
+        self.stop("a host", host)
+        plan = (*SMALL, "--gpu", "cpu", "--nodes", 2, "--name", "next", "--data", f"{HERE}/sums.jsonl", *both)
+        plan += ("--tokens", ROUNDS * 2 * 5 * 2 * 32, "--anchor-every", 1)
+        host = self.start("next", "host", "--after", f"{HERE}/host", "--state", f"{HERE}/next", *plan, "--json")
+        final = host.wait_for("digest", 3 * START, outer_step=ROUNDS)["digest"]
+        self.outputs["host --after"].append(json.loads(host.out.read_text()))
+        for node in nodes:
+            ended = node.wait_for("digest", digest=final)["t"]
+            node.wait("its second wait", lambda node=node, t=ended: node.all("rest", state="waiting")[-1]["t"] > t)
+        self.stop("a follower", *nodes)
+        self.stop("a host", host)
+        self.json("verify", "verify", "next")
+        return nodes
+
+    def shortened(self, versions, maker=None):
+        """Train an audited run until a third node, whose updates are noise, has lost credit. Return all three.
+
+        The run only writes stored files. No test repeats it, because the next check may flag or clear that node.
+        """
+        shutil.copy(TREE / "tests/support/noisy_node.py", "noisy_node.py")
+        write_bases()
+        plan = ("--data", f"{HERE}/bases", *AUDITED, "--inner-steps", 24, "--set=state.checkpoint_every=100")
+        host, address = self.host(maker=maker, nodes=3, rounds=2000, plan=plan)
+        nodes = [self.join("node", name, address, *SLOW_LINK, version=of, data=()) for name, of in versions.items()]
+        cheat = self.join("node", "third", address, *SLOW_LINK, data=(), module="noisy_node")
+        host.wait("a short record", lambda: cheat.poll() and cheat.peer in short_peers(host.state), 2 * START)
+        self.stop("a peer", host, cheat, *nodes)
+        assert cheat.peer in short_peers(host.state / "observer"), "a later check has changed the record"
+        return [*nodes, cheat]
 
     def tools(self, versions=None):
         """Call the commands that need no running run."""

@@ -28,6 +28,13 @@ def is_kept(file, loaded):
     return is_part(read_json(file), msgspec.to_builtins(loaded, str_keys=True))
 
 
+def by_field(value):
+    """Return a record as JSON with the names of its fields, which its stored form lacks."""
+    if isinstance(value, msgspec.Struct):
+        return {name: by_field(item) for name, item in msgspec.structs.asdict(value).items()}
+    return list(map(by_field, value)) if isinstance(value, tuple | list) else value
+
+
 def hash_batch(batch):
     mask = None if batch.mask is None else batch.mask.tolist()
     return hashlib.sha256(json.dumps([batch.tokens.tolist(), mask]).encode()).hexdigest()

@@ -9,7 +9,6 @@ import signal
 import sys
 from pathlib import Path
 
-import msgspec
 import numpy as np
 import pytest
 
@@ -31,7 +30,7 @@ from ...real.harness import START
 from ...releases.driver import free_address
 from ...releases.json_fields import is_part
 from ...releases.runs import runs_in
-from ...releases.stored import VERIFIER, hash_batch, hash_tensors, is_kept, read_json, read_phases
+from ...releases.stored import VERIFIER, by_field, hash_batch, hash_tensors, is_kept, read_json, read_phases
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "v10"
 EXPECTED = read_json(FIXTURES / "expected.json")
@@ -43,13 +42,6 @@ FOLDERS = [*HOSTS, "node", "earned/stranger"]
 def _work_on_a_copy(tmp_path, monkeypatch):
     monkeypatch.chdir(shutil.copytree(FIXTURES, tmp_path / "v10"))
     monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
-
-
-def by_field(value):
-    """Return a record as JSON with the names of its fields, which its stored form lacks."""
-    if isinstance(value, msgspec.Struct):
-        return {name: by_field(item) for name, item in msgspec.structs.asdict(value).items()}
-    return list(map(by_field, value)) if isinstance(value, tuple) else value
 
 
 def describe_samples(cache, path=None):
