@@ -1,22 +1,25 @@
 """Measures whom audits name, and what they cost, in the simulated swarm with the node's learner.
 
 Everything but the clock and the network is the product's: the leases, the rounds with ``int2``, the evidence, the
-auditor and the removal. The auditor is an observer that probes 150 rows in a round. The model has 30,000 parameters::
+auditor and the removal. The auditor is an observer that can probe 150 rows in a round::
 
-    python -m bench.audits cheats partial honest cost --framed --first-seed 6 --seeds 3 --json audits.json
+    python -m bench.audits corpora caught --first-seed 10 --seeds 5 --json audits.json
+    python -m bench.audits cheats honest cost --first-seed 10 --json audits.json
 
+The first three parts train 279,000 weights for 60 rounds. Each corpus has unlike files in over 16 shards.
+
+``corpora``
+    Four honest members on each corpus. Nobody may ever be named or lose credit.
+``caught``
+    On each corpus, one member sends noise and one makes false statements, with the first seed. Both should be named.
 ``cheats``
-    Four of eight members send no real work, in a run with a budget of 100 rounds. Each should be named, and the loss
-    should end within 3 % of that of the honest members alone.
-``partial``
-    One of four members does a part of its work, for 40 rounds. It should be named, or credited with at most 1.5 times
-    its real work.
+    One of four members cheats in one of many ways, on code and a log. It should be named, or credited with at most 1.5
+    times its real work. An honest member that is eight times as fast should keep its credit.
 ``honest``
-    The auditor works without a pause in runs that make honest rows hard to find. Nobody may be named, or lose over
-    5 % of its credit. With ``--framed``, the auditor judges as if the others had forged updates whose rows are
-    all found, which is the most that they can do against a member.
+    The auditor works without a pause in small runs that make honest rows hard to find. Nobody may be named. With
+    ``--framed``, it judges as if the others had forged updates whose rows are all found.
 ``cost``
-    Eight honest members, with and without an auditor. It should add at most 5 % to a member's traffic.
+    Eight honest members of a small run, with and without an auditor. It should add at most 5 % to their traffic.
 """
 
 from __future__ import annotations
@@ -29,8 +32,8 @@ import os
 import random
 import sysconfig
 import tempfile
-from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -42,20 +45,22 @@ from unittest import mock
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import torch
-from tests.simulated.audited import CONDUCTS, STEP_TIME, AuditedSwarm, audited, peer_id
+from tests.simulated.audited import STEP_TIME, AuditedSwarm, audited, peer_id
 from tests.simulated.learning import ForgingIsland, Toy
 from tests.simulated.tickets import OWNER
 from tests.support import tiny_chat, tiny_models
 
-from atoll.protocol.audit import allowance, findings, judge
+from atoll.node.data.schedule import FEW_PARTS
+from atoll.protocol.audit import allowance, findings
+from atoll.protocol.audit.look import Look, Standard
 from atoll.protocol.engine.training.island_control import IslandControl
 from atoll.protocol.wire.messages import Trained
 
+from .support.corpora import folder_of
 from .support.options import rows_file
 
 Row = dict[str, Any]
 NODES = 8
-CHEATS = 4
 ROUNDS = 100
 LIMIT = 1e6
 """The virtual seconds after which a run counts as stalled."""
@@ -68,12 +73,12 @@ def scratch() -> Iterator[Path]:
         yield Path(folder)
 
 
-def finish(swarm: AuditedSwarm, *faults: Awaitable[None]) -> None:
-    """Run a swarm to its end, and raise if it has broken an invariant."""
+def finish(swarm: AuditedSwarm, *faults: Awaitable[None], until: Callable[[], bool] = lambda: False) -> None:
+    """Run a swarm to its end or until a condition holds, and raise if it has broken an invariant."""
 
     async def main() -> None:
         tasks = [asyncio.ensure_future(fault) for fault in faults]
-        await swarm.until(lambda: False, LIMIT)
+        await swarm.until(until, LIMIT)
         for task in tasks:
             task.cancel()
 
@@ -90,118 +95,198 @@ def credit_of(swarm: AuditedSwarm, name: str) -> float:
     return 1.0 if record is None or not tokens else record.credited(tokens) / tokens
 
 
-# --- cheats and cost
+# --- unlike files
+
+CORPORA = {
+    "code and a log": ("code", "log"),
+    "code and headers": ("code", "headers"),
+    "prose and numbers": ("prose", "numbers"),
+    "two languages and a log": ("languages", "log"),
+    "chats and prose": ("chats", "prose"),
+    "a log, numbers and headers": ("log", "numbers", "headers"),
+}
+CHEATED_CORPUS = "code and a log"
+LONG_ROUNDS = 60
+STEP_TOKENS = 512
+ONE_LAYER = {"width": 128, "heads": 4, "kv_heads": 4, "ffn": 384}
+FOUR_LAYERS = {"width": 64, "heads": 2, "kv_heads": 2, "ffn": 192, "layers": 4}
+MEMBERS = "p0", "p1", "p2", "p3"
 
 
-def run_of_eight(seed: int, cheats: int, conduct: str) -> Row:
-    """Run 100 rounds. With the conduct ``absent``, the honest members are alone, and ``unaudited`` has no auditor."""
+def toy_on(corpus: str, folder: Path, seed: int, shape: dict[str, int] = ONE_LAYER) -> Toy:
+    kinds = CORPORA[corpus]
+    context = 64 if "chats" in kinds else 16
+    data = [str(folder_of(kind)) for kind in kinds]
+    sizes = {"context": context, "batch": STEP_TOKENS // context}
+    toy = Toy(folder, nodes=len(MEMBERS), rounds=LONG_ROUNDS, seed=seed, shape=shape, data=data, **sizes)
+    assert len(toy.samples.schedule.slots) > FEW_PARTS
+    return toy
+
+
+class Watch:
+    """Keeps the worst that the members have ever been shown, and the highest suspicions that they never see."""
+
+    def __init__(self, swarm: AuditedSwarm) -> None:
+        self._swarm = swarm
+        self.credit: defaultdict[str, float] = defaultdict(lambda: 1.0)
+        self.suspicion: defaultdict[str, float] = defaultdict(float)
+
+    async def run(self) -> None:
+        swarm = self._swarm
+        while True:
+            await asyncio.sleep(1.0)
+            for name, record in swarm.records().items():
+                if record.has_lost_credit:
+                    self.credit[name] = min(self.credit[name], credit_of(swarm, name))
+            for peer, known in swarm.auditors["auditor"]._judge._findings.items():
+                name = swarm.name_of(peer)
+                self.suspicion[name] = max(self.suspicion[name], known.suspicion)
+
+    def summary(self, honest: Sequence[str]) -> Row:
+        swarm = self._swarm
+        looks = [audit for audit in swarm.audits if "rows" in audit and audit["name"] in honest]
+        return {
+            "named": len(swarm.failing().intersection(honest)),
+            "credit": min(self.credit[name] for name in honest),
+            "suspicion": max(self.suspicion[name] for name in honest),
+            "outcomes": dict(Counter(audit["outcome"] for audit in looks)),
+            "looks": [[audit[key] for key in LOOK_FIELDS] for audit in swarm.audits if "rows" in audit],
+        }
+
+
+LOOK_FIELDS = "name", "outer_step", "outcome", "z", "expected", "alignment"
+
+
+def audited_swarm(toy: Toy, seed: int, members: Sequence[str] = MEMBERS, **options: Any) -> AuditedSwarm:
+    hosts = options.pop("hosts", {})
+    swarm = AuditedSwarm(audited(toy.manifest), seed=seed, toy=toy, log=False, checked_means=1000, **options)
+    for host in *members, "auditor":
+        swarm.add(host, trains=host != "auditor", **hosts.get(host, {}))
+    return swarm
+
+
+def run_corpus(seed: int, corpus: str) -> Row:
+    with scratch() as folder:
+        swarm = audited_swarm(toy_on(corpus, folder, seed), seed)
+        watch = Watch(swarm)
+        finish(swarm, watch.run())
+        return watch.summary(MEMBERS)
+
+
+def report_honest(runs_by_name: dict[str, list[Row]]) -> None:
+    for name, runs in runs_by_name.items():
+        outcomes: Counter[str] = sum((Counter(run["outcomes"]) for run in runs), Counter())
+        print(
+            f"{name:28} named {sum(run['named'] for run in runs)}, credit at least "
+            f"{min(run['credit'] for run in runs):.0%}, suspicion at most "
+            f"{max(run['suspicion'] for run in runs):.1f} of {findings.NAMED_AT:g}; {dict(outcomes)}"
+        )
+
+
+# --- cheats
+
+CHEATS = {
+    "noise": 0.0,
+    "noise, 8 times the tokens": 0.0,
+    "last average": 0.0,
+    "near-copy": 0.0,
+    "shuffled gradients": 0.0,
+    "the first step": 0.1,
+    "a third of the steps": 1 / 3,
+    "the start of each row": 1 / 8,
+    "the end of each row": 1 / 4,
+    "the first layer": 0.35,
+    "the last layer": 0.5,
+    "lazy, 8 times": 1 / 8,
+    "trains after each failure": None,
+    "leaves early": 0.0,
+    "honest, 8 times as fast": 1.0,
+}
+"""The share of its claimed work that each member does. The last of four layers still needs the whole forward pass."""
+STAYS = 3
+"""The rounds after which a member leaves early."""
+
+
+def named_at(swarm: AuditedSwarm, name: str) -> int | None:
+    record = swarm.records().get(name)
+    return record.failed[-1].outer_step if record is not None and record.is_named else None
+
+
+def run_caught(seed: int, corpus: str) -> Row:
+    statement = IslandControl._statement
+
+    def without_samples(control: IslandControl, *arguments: Any) -> Trained | None:
+        return None if control._context.me == peer_id("liar") else statement(control, *arguments)
+
+    with scratch() as folder, mock.patch.object(IslandControl, "_statement", without_samples):
+        members = *MEMBERS[:3], "noisy", "liar"
+        swarm = audited_swarm(toy_on(corpus, folder, seed), seed, members, conducts={"noisy": "noise"})
+        finish(swarm, until=lambda: swarm.failing() >= {"noisy", "liar"})
+        return {name: named_at(swarm, name) for name in members}
+
+
+def run_cheat(seed: int, name: str) -> Row:
+    async def leave(swarm: AuditedSwarm) -> None:
+        await swarm.until(lambda: swarm.best.outer_step >= STAYS)
+        swarm.crash("p0")
+
+    options: dict[str, Any] = {"conducts": {"p0": "noise" if name == "leaves early" else name}}
+    if name.startswith("honest"):
+        options = {"steps": {"p0": STEP_TIME / 8}}
+    with scratch() as folder:
+        toy = toy_on(CHEATED_CORPUS, folder, seed, FOUR_LAYERS if "layer" in name else ONE_LAYER)
+        swarm = audited_swarm(toy, seed, **options)
+        watch = Watch(swarm)
+        if name == "leaves early":
+            finish(swarm, watch.run(), leave(swarm), until=lambda: swarm.best.outer_step >= 2 * STAYS)
+        else:
+            finish(swarm, watch.run(), until=lambda: "p0" in swarm.failing())
+        real = CHEATS[name]
+        if real is None:
+            island = swarm.life("p0").island
+            assert isinstance(island, ForgingIsland)
+            real = island.honest_share
+        cheat = {"named_at": named_at(swarm, "p0"), "kept": credit_of(swarm, "p0"), "real": real}
+        return watch.summary(MEMBERS[1:]) | cheat
+
+
+def report_cheats(runs_by_name: dict[str, list[Row]]) -> None:
+    for name, runs in runs_by_name.items():
+        results = "; ".join(
+            f"{run['kept']:.0%} for {run['real']:.0%}" + (f", named in {run['named_at']}" if run["named_at"] else "")
+            for run in runs
+        )
+        print(f"{name:28} {results}; the others at least {min(run['credit'] for run in runs):.0%}")
+
+
+# --- cost
+
+
+def run_cost(seed: int, has_auditor: bool) -> Row:
     with scratch() as folder:
         toy = Toy(folder, nodes=NODES, rounds=ROUNDS, seed=seed)
-        has_auditor = conduct not in ("absent", "unaudited")
         manifest = audited(toy.manifest) if has_auditor else toy.manifest.replace().sign(OWNER)
-        names = [f"p{number}" for number in range(NODES)]
-        conducts = {} if conduct == "absent" else dict.fromkeys(names[:cheats], conduct)
-        swarm = AuditedSwarm(manifest, seed=seed, toy=toy, conducts=conducts, log=False, checked_means=25)
-        members = names[cheats:] if conduct == "absent" else names
+        swarm = AuditedSwarm(manifest, seed=seed, toy=toy, log=False, checked_means=25)
+        members = [f"p{number}" for number in range(NODES)]
         for name in members:
             swarm.add(name)
         swarm.add("auditor", trains=False)
         finish(swarm)
-        named = swarm.failing()
         hosts = [swarm.network.hosts[name] for name in members]
-        steps = [swarm.records()[name].failed[-1].outer_step for name in named]
         return {
-            "loss": swarm.final_loss(),
-            "named": len(named & conducts.keys()),
-            "wrongly_named": len(named - conducts.keys()),
-            "credit": max((credit_of(swarm, name) for name in conducts), default=0),
-            "honest_credit": min(credit_of(swarm, name) for name in members if name not in conducts),
-            "last_named_at": max(steps, default=0),
             "compute": swarm.prober.units * toy.model.context / swarm.commits[swarm.best.id].body.tokens,
             "bytes": [host.bytes_sent + host.bytes_received for host in hosts],
         }
 
 
-def report_cheats(rows: dict[tuple[Any, ...], Row], seeds: range) -> None:
-    alone = [rows["eight", seed, CHEATS, "absent"]["loss"] for seed in seeds]
-    for conduct in CONDUCTS:
-        runs = [rows["eight", seed, CHEATS, conduct] for seed in seeds]
-        losses = " ".join(f"{run['loss'] / loss - 1:+.1%}" for run, loss in zip(runs, alone, strict=True))
-        print(
-            f"{conduct:26} named {sum(run['named'] for run in runs)} of {CHEATS * len(runs)} within "
-            f"{max(run['last_named_at'] for run in runs)} rounds, wrongly {sum(run['wrongly_named'] for run in runs)}; "
-            f"credit at most {max(run['credit'] for run in runs):.0%}, honest at least "
-            f"{min(run['honest_credit'] for run in runs):.0%}; loss {losses}"
-        )
-
-
 def report_cost(rows: dict[tuple[Any, ...], Row], seeds: range) -> None:
     for seed in seeds:
-        with_audits, without = rows["eight", seed, 0, "honest"], rows["eight", seed, 0, "unaudited"]
+        with_audits, without = rows["cost", seed, True], rows["cost", seed, False]
         traffic = fmean(with_audits["bytes"]) / fmean(without["bytes"]) - 1
         print(
             f"seed {seed}: the auditor probed {with_audits['compute']:.1%} of the members' rows, "
             f"and added {traffic:.1%} to a member's traffic"
         )
-
-
-# --- partial work
-
-PARTIAL = {
-    "the first step": 0.1,
-    "a third of the steps": 1 / 3,
-    "the start of each row": 1 / 8,
-    "the last layer": 0.5,
-    "trains after each failure": None,
-    "false steps": 0.1,
-    "leaves early": 0.0,
-}
-"""The share of its claimed work that each cheat does. The last of four layers still needs the whole forward pass."""
-STAYS = 3
-"""The rounds after which a member leaves early."""
-
-
-def run_partial(seed: int, name: str) -> Row:
-    statement = IslandControl._statement
-
-    def with_one_step(control: IslandControl, *arguments: Any) -> Trained | None:
-        trained = statement(control, *arguments)
-        return Trained(1, trained.spans) if trained and control._context.me == peer_id("p0") else trained
-
-    async def leave(swarm: AuditedSwarm) -> None:
-        await swarm.until(lambda: swarm.best.outer_step >= STAYS)
-        swarm.crash("p0")
-
-    conduct = {"false steps": "the first step", "leaves early": "noise"}.get(name, name)
-    stating = mock.patch.object(IslandControl, "_statement", with_one_step) if name == "false steps" else nullcontext()
-    with scratch() as folder, stating:
-        toy = Toy(folder, nodes=4, rounds=40, seed=seed, layers=4 if name == "the last layer" else 1)
-        swarm = AuditedSwarm(audited(toy.manifest), seed=seed, toy=toy, conducts={"p0": conduct}, log=False)
-        for host in "p0", "p1", "p2", "p3", "auditor":
-            swarm.add(host, trains=host != "auditor")
-        finish(swarm, *([leave(swarm)] if name == "leaves early" else []))
-        record = swarm.records().get("p0")
-        real = PARTIAL[name]
-        if real is None:
-            island = swarm.life("p0").island
-            assert isinstance(island, ForgingIsland)
-            real = island.honest_share
-        return {
-            "named_at": record.failed[-1].outer_step if record is not None and record.is_named else None,
-            "credit": credit_of(swarm, "p0"),
-            "real": real,
-            "honest_credit": min(credit_of(swarm, honest) for honest in ("p1", "p2", "p3")),
-        }
-
-
-def report_partial(rows: dict[tuple[Any, ...], Row], seeds: range) -> None:
-    for name in PARTIAL:
-        runs = [rows["partial", seed, name] for seed in seeds]
-        results = "; ".join(
-            f"{run['credit']:.0%} for {run['real']:.0%}" + (f", named in {run['named_at']}" if run["named_at"] else "")
-            for run in runs
-        )
-        print(f"{name:26} {results}; honest at least {min(run['honest_credit'] for run in runs):.0%}")
 
 
 # --- honest members
@@ -295,75 +380,60 @@ CASES = {
 
 def run_honest(seed: int, name: str, rounds: int, is_framed: bool) -> Row:
     case = CASES[name]
-    honest_rate_of = findings.honest_rate_of
+    standard_of = Standard.of
 
-    def framed(member: findings.Findings, test: int, checked: list[findings.Findings]) -> float:
-        forged = findings.Findings(0)
-        forged.note_counts([findings.Count(0, 10_000)] * 2, member.load)
-        return honest_rate_of(member, test, [*checked, forged])
+    def framed(look: Look, usual_level: float, witnesses: Any) -> Standard:
+        forged = Look(rows=32, z=5.0, predicted=5.0, alignment=100.0, is_aligned_if_honest=True)
+        return standard_of(look, 1.0, [forged])
 
-    framing = mock.patch.object(judge, "honest_rate_of", framed) if is_framed else nullcontext()
+    framing = mock.patch.object(Standard, "of", framed) if is_framed else nullcontext()
     with scratch() as folder, mock.patch.object(allowance.Allowance, "chance", return_value=1.0), framing:
         toy = Toy(folder, nodes=4, rounds=rounds, seed=seed, **case.flags(folder))
-        swarm = AuditedSwarm(audited(toy.manifest), seed=seed, toy=toy, log=False, checked_means=25, **case.swarm)
-        members = "p0", "p1", "p2", "p3"
-        for host in *members, "auditor":
-            swarm.add(host, trains=host != "auditor", **case.hosts.get(host, {}))
-        finish(swarm, *([] if case.fault is None else [case.fault(swarm, random.Random(seed))]))
-        audits = [audit for audit in swarm.audits if "rows" in audit]
-        return {
-            "named": len(swarm.failing()),
-            "passed": sum(record.passed > 0 for record in swarm.records().values()),
-            "credit": min(credit_of(swarm, member) for member in members),
-            "outcomes": dict(Counter(audit["outcome"] for audit in swarm.audits)),
-            "rows": sum(audit["rows"] for audit in audits),
-            "missed": [sum(audit["missed"][test] for audit in audits) for test in findings.TESTS],
-        }
-
-
-def report_honest(runs_by_name: dict[str, list[Row]]) -> None:
-    for name, runs in runs_by_name.items():
-        outcomes: Counter[str] = sum((Counter(run["outcomes"]) for run in runs), Counter())
-        rows = max(sum(run["rows"] for run in runs), 1)
-        missed = " and ".join(f"{sum(run['missed'][test] for run in runs) / rows:.0%}" for test in findings.TESTS)
-        print(
-            f"{name:18} named {sum(run['named'] for run in runs)}, with a pass {sum(run['passed'] for run in runs)} of "
-            f"{4 * len(runs)}, credit at least {min(run['credit'] for run in runs):.0%}; missed {missed} of {rows} "
-            f"rows; {dict(outcomes)}"
-        )
+        swarm = audited_swarm(toy, seed, hosts=case.hosts, **case.swarm)
+        watch = Watch(swarm)
+        finish(swarm, watch.run(), *([] if case.fault is None else [case.fault(swarm, random.Random(seed))]))
+        return watch.summary(MEMBERS)
 
 
 # --- the command
 
+RUNS: dict[str, Callable[..., Row]] = {
+    "corpora": run_corpus,
+    "caught": run_caught,
+    "cheats": run_cheat,
+    "honest": run_honest,
+    "cost": run_cost,
+}
 
-def measure(kind: str, *arguments: Any) -> Row:
-    runs: dict[str, Callable[..., Row]] = {"honest": run_honest, "partial": run_partial, "eight": run_of_eight}
-    return runs[kind](*arguments)
+
+def measure(part: str, *arguments: Any) -> Row:
+    return RUNS[part](*arguments)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("parts", nargs="+", choices=["cheats", "partial", "honest", "cost"])
+    parser.add_argument("parts", nargs="+", choices=RUNS)
     parser.add_argument("--seeds", type=int, default=1, help="the number of seeds")
     parser.add_argument("--first-seed", type=int, default=0, help="the first of those seeds")
-    parser.add_argument("--case", action="append", choices=CASES, help="only these cases of honest members")
-    parser.add_argument("--rounds", type=int, default=18, help="the rounds of each such case")
+    parser.add_argument("--case", action="append", choices=[*CORPORA, *CHEATS, *CASES], help="only these cases")
+    parser.add_argument("--rounds", type=int, default=18, help="the rounds of each case of the part `honest`")
     parser.add_argument("--framed", action="store_true", help="let the others forge the best results in those cases")
     parser.add_argument("--jobs", type=int, default=2, help="the number of runs at a time")
     parser.add_argument("--json", type=rows_file, help="keep each run in this file, and skip those that it has")
     args = parser.parse_args()
     seeds = range(args.first_seed, args.first_seed + args.seeds)
-    names = args.case or list(CASES)
-    wanted: list[tuple[Any, ...]] = []
-    for seed in seeds:
-        if "honest" in args.parts:
-            wanted += [("honest", seed, name, args.rounds, args.framed) for name in names]
-        if "cheats" in args.parts:
-            wanted += [("eight", seed, CHEATS, conduct) for conduct in ("absent", *CONDUCTS)]
-        if "partial" in args.parts:
-            wanted += [("partial", seed, name) for name in PARTIAL]
-        if "cost" in args.parts:
-            wanted += [("eight", seed, 0, conduct) for conduct in ("honest", "unaudited")]
+
+    def chosen(names: Iterable[str]) -> list[str]:
+        return [name for name in names if not args.case or name in args.case]
+
+    cases: dict[str, list[tuple[Any, ...]]] = {
+        "corpora": [(seed, name) for seed in seeds for name in chosen(CORPORA)],
+        "caught": [(seeds[0], name) for name in chosen(CORPORA)],
+        "cheats": [(seed, name) for seed in seeds for name in chosen(CHEATS)],
+        "honest": [(seed, name, args.rounds, args.framed) for seed in seeds for name in chosen(CASES)],
+        "cost": [(seed, has_auditor) for seed in seeds for has_auditor in (True, False)],
+    }
+    wanted = [(part, *case) for part in args.parts for case in cases[part]]
     stored = json.loads(args.json.read_text()) if args.json and args.json.exists() else []
     rows = {tuple(row["run"]): row for row in stored}
     with ProcessPoolExecutor(args.jobs, multiprocessing.get_context("spawn")) as pool:
@@ -372,16 +442,19 @@ def main() -> None:
             print(f"done: {run}", flush=True)
             if args.json:
                 args.json.write_text(json.dumps(list(rows.values())))
-    if "honest" in args.parts:
-        report_honest(
-            {name: [rows["honest", seed, name, args.rounds, args.framed] for seed in seeds] for name in names}
-        )
-    if "partial" in args.parts:
-        report_partial(rows, seeds)
-    if "cheats" in args.parts:
-        report_cheats(rows, seeds)
-    if "cost" in args.parts:
-        report_cost(rows, seeds)
+    for part in args.parts:
+        runs_by_name: defaultdict[str, list[Row]] = defaultdict(list)
+        for case in cases[part]:
+            runs_by_name[case[1]].append(rows[part, *case])
+        if part == "cost":
+            report_cost(rows, seeds)
+        elif part == "cheats":
+            report_cheats(runs_by_name)
+        elif part == "caught":
+            for name, (run,) in runs_by_name.items():
+                print(f"{name:28} noise named in round {run['noisy']}, and false statements in {run['liar']}")
+        else:
+            report_honest(runs_by_name)
 
 
 if __name__ == "__main__":

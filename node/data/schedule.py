@@ -181,6 +181,15 @@ class Schedule:
             for row, slot, at in zip(chosen, mixed, np.searchsorted(bounds, mixed, "right") - 1, strict=True):
                 yield row, epoch, int(order[at]), int(slot - bounds[at])
 
+    def random_units(self, position: int, epoch: int, random: np.random.Generator, tries: int) -> NDArray[np.int64]:
+        """Return those of so many random units of a part's group that lie in the part, in a random order."""
+        order, bounds, _ = self._epoch(epoch)
+        rank = int(np.flatnonzero(order == position)[0])
+        _, first, end = self._group_of(int(bounds[rank]) + epoch * self.units)
+        size = int(bounds[end] - bounds[first])
+        units = epoch * self.units + int(bounds[first]) + random.choice(size, min(tries, size), replace=False)
+        return units[[row for row, _, found, _ in self.locate(units) if found == position]]
+
     def needs(self, spans: Iterable[tuple[int, int]]) -> Iterator[tuple[int, list[Part]]]:
         """Split spans of (first unit, count) into runs of units, and yield the length and the parts of each run."""
         for start, count in spans:

@@ -314,6 +314,10 @@ class ShardSamples:
         self.schedule, self._cache, self._prepare = schedule, cache, prepare
         self._rehearsal = rehearsal
 
+    def of_source(self, source: int) -> ShardSamples:
+        """Return the samples of one source of a mixture, by that source's own units and without rehearsal."""
+        return ShardSamples(self.schedule.sources[source], self._cache, self._prepare)
+
     def batch(self, units: NDArray[np.int64]) -> Batch:
         has_examples = False
         pieces: list[list[Packed]] = [[] for _ in units]

@@ -11,7 +11,8 @@ from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.sizing.audit import CheckSize
 from atoll.node.sizing.device import RUNTIME
 from atoll.protocol.audit.allowance import Allowance
-from atoll.protocol.audit.spot_check import CONTROLS, MAX_MEMBERS, NEWCOMER_ROWS, PROBES, ROUTINE_ROWS
+from atoll.protocol.audit.records import PASSES_FOR_TRUST
+from atoll.protocol.audit.spot_check import MAX_MEMBERS, ROWS
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.units import human_bytes
 
@@ -23,8 +24,8 @@ from .units import duration
 
 THREAD_SPEED = 7.5e10
 """The operations per second of one CPU thread in a spot check, as measured by ``python -m bench.probes time``."""
-SECONDS_PER_PRODUCT = 1e-9
-"""The time for one value of one update in a probe. The host multiplies them, and its memory limits that."""
+SECONDS_PER_VALUE = 1e-8
+"""The time for one compared value in a probe. The host scales, sketches and multiplies it."""
 NAME_A_NODE = "`atoll run audit` can appoint a node"
 TRIAL = "this is a trial on one machine"
 UNAUDITED_STRANGERS = (
@@ -75,9 +76,13 @@ class AuditCost:
     """The training data that it downloads."""
     newcomer_seconds: float = 0.0
     """The time from the start of a newcomer's training to its first pass."""
+    trusted_seconds: float = 0.0
+    """That to its third, with which a stranger earns its admission."""
 
-    def describe(self, *, is_brief: bool) -> str:
+    def describe(self, *, is_brief: bool, has_strangers: bool = False) -> str:
         wait = f"a newcomer is checked in {duration(max(self.newcomer_seconds, 1))}"
+        if has_strangers:
+            wait = f"a newcomer is trusted in {duration(max(self.trusted_seconds, 1))}"
         if is_brief:
             return f"with {human_bytes(self.ram)} of RAM; {wait}"
         rounds = "round" if round(self.every) <= 1 else f"{self.every:.0f} rounds"
@@ -108,7 +113,7 @@ class AuditPlan:
         """Return the text that follows the word "audits"."""
         if self.cost is not None:
             auditor = "the server" if self.auditor == "observer" else "the appointed peer"
-            return f"by {auditor} {self.cost.describe(is_brief=is_brief)}"
+            return f"by {auditor} {self.cost.describe(is_brief=is_brief, has_strangers=self.has_strangers)}"
         if self.has_strangers:
             return f"none, because {self.reason}. {UNAUDITED_STRANGERS}"
         if not self.is_possible or self.reason == TRIAL:
@@ -145,16 +150,16 @@ def plan_audits(found: Prediction, given: RunSettings, observer: Observer, is_wa
         raise UsageError(f"{cannot_be_audited(obstacle)}; leave out {'--audit' if is_wanted else 'audit.auditor'}")
     if obstacle:
         return AuditPlan(reason=cannot_be_audited(obstacle), is_possible=False)
+    has_strangers = given.values.get("access.admit") == "earned"
     if is_named:
-        return AuditPlan("named", _cost(found, Observer(threads=1), is_on_server=False))
+        return AuditPlan("named", _cost(found, Observer(threads=1), is_on_server=False), has_strangers=has_strangers)
 
     if is_wanted and observer.obstacle:
         raise UsageError(f"--audit needs the server's observer, but {observer.obstacle}")
     cost = _cost(found, observer, is_on_server=True)
     if is_wanted:
-        return AuditPlan("observer", cost)
+        return AuditPlan("observer", cost, has_strangers=has_strangers)
     is_steerable = given.values.get("access.steerable", True)
-    has_strangers = given.values.get("access.admit") == "earned"
     if is_wanted is False or "audit.auditor" in given.values:
         reason = "you have turned them off"
     elif observer.is_in_trial and not has_strangers:
@@ -164,7 +169,7 @@ def plan_audits(found: Prediction, given: RunSettings, observer: Observer, is_wa
     else:
         reason = observer.obstacle or _shortfall(_size(found), cost, observer)
     if not reason:
-        return AuditPlan("observer", cost)
+        return AuditPlan("observer", cost, has_strangers=has_strangers)
     return AuditPlan(reason=reason, is_possible=is_steerable, has_strangers=has_strangers)
 
 
@@ -208,21 +213,23 @@ def _cost(found: Prediction, auditor: Observer, *, is_on_server: bool) -> AuditC
     size = _size(found)
     fragments = found.settings.fragments
     device = auditor.device
-    members = min(found.members, MAX_MEMBERS)
     speed = auditor.operations_per_second(size)
-    probe_seconds = size.operations(job.fill * job.shape.context) / speed + SECONDS_PER_PRODUCT * members * size.values
+    probe_seconds = size.operations(job.fill * job.shape.context) / speed + SECONDS_PER_VALUE * size.values
 
-    budget = max(found.cycle / probe_seconds, PROBES[0])
-    probes = round(min(max(members * ROUTINE_ROWS, ROUTINE_ROWS + CONTROLS), budget))
+    look_seconds = 2 * ROWS * probe_seconds
+    looks = min(max(int(found.cycle / look_seconds), 2), found.members, MAX_MEMBERS)
+    probes = looks * 2 * ROWS
     remote = 1 - found.round.helped if is_on_server else 1.0
     allowance = Allowance(probes * probe_seconds, probes, remote * size.values * fragments / job.shape.trained)
     rows = job.tokens / job.shape.context / found.actual_rounds
     every = 1 / fragments / allowance.chance(found.cycle / fragments, rows / fragments, is_urgent=False)
     # Its first round has to end, and on average half of another check.
-    newcomer_seconds = found.cycle + (NEWCOMER_ROWS + CONTROLS) * probe_seconds + allowance.seconds / 2 / max(every, 1)
+    newcomer_seconds = found.cycle + allowance.seconds + allowance.seconds / 2 / max(every, 1)
+    trusted_seconds = newcomer_seconds + (PASSES_FOR_TRUST - 1) * max(allowance.seconds, found.cycle / fragments)
 
-    data = min(probes / ROUTINE_ROWS * max(job.data.file, SHARD_BYTES), job.data.size)
+    data = min(looks * max(job.data.file, 2 * SHARD_BYTES), job.data.size)
     if job.data.is_kept:
         data = min(data, job.data.size / max(found.actual_rounds / every, 1))
     ram = size.ram_on_cpu(has_model=is_on_server) if device.name == "cpu" else size.ram
-    return AuditCost(every, allowance.seconds, device.name, ram, size.evidence, round(data), newcomer_seconds)
+    waits = newcomer_seconds, trusted_seconds
+    return AuditCost(every, allowance.seconds, device.name, ram, size.evidence, round(data), *waits)

@@ -240,7 +240,7 @@ class Rest:
         own = session.signer.peer_id
         while not admission.is_invited(own):
             record = session.audits.records().get(own)
-            if self.reasons.keys() - {STANDBY} and not (record is not None and record.passed):
+            if self.reasons.keys() - {STANDBY} and not (record is not None and record.is_trusted):
                 await tell_resting(session.transport, session.audits.gossip.bootstrap)
             await asyncio.sleep(TELL_EVERY)
 

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 
 from atoll.protocol.audit.collection import compared_values
-from atoll.protocol.audit.spot_check import MAX_MEMBERS
+from atoll.protocol.audit.spot_check import LARGE_CLAIM, ROWS
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.rules.manifest import Manifest
 
@@ -17,6 +17,14 @@ from .shape import ModelShape
 THREAD_OPERATIONS = 2e11
 """A row of so many operations takes one CPU thread about three seconds. Smaller ones gain little from more threads."""
 MAX_THREADS = 8
+
+
+def sketch_values(compared: int) -> int:
+    """Return how many values of each gradient are kept, to tell how alike the rows are.
+
+    The similarity of two rows of prose is about 0.003 at the guide's sizes. Half a million values resolve 0.0014.
+    """
+    return min(max(compared // 64, 1 << 16), compared)
 
 
 @dataclass(frozen=True)
@@ -49,9 +57,9 @@ class CheckSize:
     def ram(self) -> int:
         """The bytes in RAM on any device, without the model and its pass."""
         collected = 2 * self.collected  # For the present check, and for the next.
-        whitened = 2 * min(self.members, MAX_MEMBERS)
-        moments_and_gradient = 28
-        return collected + (whitened + moments_and_gradient) * self.values
+        sketches = 2 * (2 * LARGE_CLAIM * ROWS) * sketch_values(self.values)  # In 16 bits, for the largest look
+        moments_update_and_gradient = 32
+        return collected + sketches + moments_update_and_gradient * self.values
 
     @property
     def threads(self) -> int:

@@ -1,9 +1,10 @@
 """Finds the gradient of a single row in members' updates (docs/spec/audits.md, A probe).
 
-An update is nearly a sum of its rows' gradients, which are nearly orthogonal apart from a few directions that all rows
-share. *Whitening* damps those directions: as in Shampoo (arXiv:1802.09568), each matrix is multiplied on both sides by
-the inverse square root of the gradients' second moments. That is linear, so it is applied to each update once, and
-not to every gradient.
+An update is nearly a sum of its rows' gradients, which are nearly orthogonal apart from a few directions that the rows
+of a file share. *Whitening* damps those directions: as in Shampoo (arXiv:1802.09568), each matrix is multiplied on both
+sides by the inverse square root of the gradients' second moments. That is linear, so it is applied to the update once,
+and not to every gradient. Of a gradient, only a *sketch* is whitened: a few of its rows and columns, which are enough
+for its length and for its similarity to other gradients.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ from torch import Tensor
 
 from atoll.node.data.samples import Batch
 from atoll.node.models.loss import next_token_loss
+from atoll.node.sizing.audit import sketch_values
 from atoll.node.sizing.passes import pass_lengths
-from atoll.protocol.audit.prober import Update
-from atoll.protocol.base.vectors import Floats
+from atoll.protocol.audit.prober import Match, Update
 
 from .held_model import HeldModel
 from .passes.trimming import trim, trimmed_lengths
@@ -30,6 +31,8 @@ TILE = 1024
 """The most rows and columns that are whitened together. The time of that grows with the third power of this."""
 DAMPING = 0.03
 """What is added to each eigenvalue of a second moment, as a share of their mean."""
+FEWEST_SKETCHED = 8
+"""The fewest rows and columns of a tile in a sketch."""
 
 
 class _Tile(NamedTuple):
@@ -43,8 +46,35 @@ class _Tile(NamedTuple):
         return matrices[self.matrix][self.rows, self.columns]
 
 
+class _Compared(NamedTuple):
+    """A tile for which the member's update is known."""
+
+    number: int
+    update: Tensor
+    """It had a length of 1 before it was whitened."""
+    left: Tensor
+    right: Tensor
+    """This and ``left`` whiten a gradient, and keep only its sketch."""
+
+    @property
+    def size(self) -> int:
+        return self.update.numel()
+
+    @property
+    def sketched(self) -> int:
+        return len(self.left) * self.right.shape[1]
+
+
+class _Probe(NamedTuple):
+    is_claimed: bool
+    products: Tensor
+    """For each tile, the cosine of the update and the whitened gradient, times the root of the tile's size."""
+    sketch: Tensor
+    """That of each tile has a length of 1."""
+
+
 class Probes:
-    """The arithmetic of one spot check. Call :meth:`learn`, :meth:`whiten`, :meth:`probe` and :meth:`scores` in turn.
+    """The arithmetic of one look. Call :meth:`learn`, :meth:`whiten`, :meth:`probe` and :meth:`result` in turn.
 
     Each call blocks, and holds the model only for one row.
 
@@ -52,12 +82,19 @@ class Probes:
         model: The run's model.
         weights: The global weights before the round.
         places: The ranges of the flat vector to compare. Each begins where a matrix does.
+        half: Which half of each row's predictions counts: 0 for the first, or 1.
         random: The auditor's secret randomness.
     """
 
     def __init__(
-        self, model: HeldModel, weights: NDArray[np.float16], places: Sequence[slice], random: np.random.Generator
+        self,
+        model: HeldModel,
+        weights: NDArray[np.float16],
+        places: Sequence[slice],
+        half: int,
+        random: np.random.Generator,
     ) -> None:
+        self._half = half
         self._model = model
         self._weights = weights
         self._places = places = sorted(places, key=lambda place: place.start)
@@ -76,9 +113,8 @@ class Probes:
             for columns in _cut(width)
         ]
         self._moments = [(_zeros(tile.rows), _zeros(tile.columns)) for tile in self._tiles]
-        self._updates: list[Tensor] = []
-        """For each tile, the whitened updates, with shape [updates, values]."""
-        self._products: list[Tensor] = []
+        self._compared: list[_Compared] = []
+        self._probes: list[_Probe] = []
 
     def learn(self, row: Batch) -> None:
         """Add a row's gradient to the second moments."""
@@ -86,58 +122,73 @@ class Probes:
             left.addmm_(gradient, gradient.T)
             right.addmm_(gradient.T, gradient)
 
-    def whiten(self, updates: Sequence[Update]) -> None:
-        roots = [(_inverse_root(left), _inverse_root(right)) for left, right in self._moments]
+    def whiten(self, update: Update) -> None:
+        sent = self._as_matrices([torch.from_numpy(update(place)) for place in self._places])
+        total = sum(matrix.numel() for matrix in sent)
+        side_share = math.sqrt(sketch_values(total) / max(total, 1))
+        for number, (tile, moments) in enumerate(zip(self._tiles, self._moments, strict=True)):
+            values = tile.of(sent)
+            if values.isnan().all():
+                continue
+            values = values.nan_to_num(0.0)
+            if not values.any():  # Sending nothing for a matrix must not be better than sending noise.
+                values = torch.from_numpy(self._random.standard_normal(values.shape, np.float32))
+            left, right = map(_inverse_root, moments)
+            rows, columns = (self._sketched(len(root), side_share) for root in (left, right))
+            self._compared.append(_Compared(number, left @ _unit(values) @ right, left[rows], right[:, columns]))
         self._moments = []
-        self._updates = [
-            torch.zeros(len(updates), len(left) * len(right), dtype=torch.bfloat16) for left, right in roots
-        ]
-        for number, update in enumerate(updates):
-            sent = self._as_matrices([torch.from_numpy(update(place)) for place in self._places])
-            for tile, (left, right), whitened in zip(self._tiles, roots, self._updates, strict=True):
-                values = tile.of(sent)
-                if values.isnan().all():
-                    continue
-                values = values.nan_to_num(0.0)
-                if not values.any():  # Sending nothing for a matrix must not be better than sending noise.
-                    values = torch.from_numpy(self._random.standard_normal(values.shape, np.float32))
-                whitened[number] = _unit(left @ _unit(values) @ right).flatten()
 
-    def probe(self, row: Batch) -> None:
-        """Multiply a row's gradient with every update."""
-        gradient = self._gradient(row)
+    def _sketched(self, side: int, share: float) -> Tensor:
+        count = min(max(round(share * side), FEWEST_SKETCHED), side)
+        return torch.from_numpy(self._random.choice(side, count, replace=False))
+
+    def probe(self, row: Batch, *, is_claimed: bool) -> None:
+        """Multiply a row's gradient with the update."""
+        gradient = self._gradient(row) if self._compared else None
         if gradient is None:
-            self._products.append(torch.full((len(self._tiles), len(self._updates[0])), math.nan))
             return
-        pairs = zip(self._updates, gradient, strict=True)
-        self._products.append(torch.stack([updates.float() @ tile.flatten() for updates, tile in pairs]))
+        products = []
+        sketches = []
+        for tile in self._compared:
+            values = gradient[tile.number]
+            sketch = (tile.left @ values @ tile.right).flatten()
+            length = sketch.norm().clamp_min(torch.finfo(torch.float32).eps)
+            products.append((tile.update * values).sum() * math.sqrt(tile.sketched) / length)
+            sketches.append(sketch / length)
+        self._probes.append(_Probe(is_claimed, torch.stack(products), torch.cat(sketches).bfloat16()))
 
-    def scores(self) -> Floats:
-        """Return how well each update matches each probed row, in all tiles and in their first half.
+    def result(self) -> Match:
+        """Sum up the tiles by their sizes. Counting them by their values would let a member hide in a few."""
+        is_claimed = torch.tensor([probe.is_claimed for probe in self._probes], dtype=torch.bool)
+        if not is_claimed.any():
+            return Match(np.zeros(0, np.float32), np.zeros(0, np.float32), (0.0, 0.0), 0.0)
+        products = torch.stack([probe.products for probe in self._probes])
+        sizes = torch.tensor([float(tile.size) for tile in self._compared])
+        spread = products.std(0, correction=0)
+        scores = products @ torch.where(spread > 0, sizes.sqrt() / spread, 0.0)
 
-        The result has the shape [updates, rows, 2], and is NaN where nothing could be compared. The tiles count by
-        their sizes, and not by their values, which would let a member hide in a few of them.
-        """
-        products = torch.stack(self._products)
-        spread = (products - products.nanmean(0)).square().nanmean(0).sqrt()
-        sizes = torch.tensor([[updates.shape[1]] for updates in self._updates]) * (spread > 0)
-        weighted = products * torch.where(spread > 0, sizes.sqrt() / spread, 0.0)
-        is_early = sizes.cumsum(0) - sizes < sizes.sum(0) / 2
-        sums = torch.stack([weighted.sum(1).T, (weighted * is_early).sum(1).T], -1)
-        scores: Floats = sums.masked_fill(sums == 0, math.nan).numpy()
-        return scores
+        similarities = torch.zeros(len(products), len(products))
+        lengths = []
+        pieces = [probe.sketch.split([tile.sketched for tile in self._compared]) for probe in self._probes]
+        for size, of_tile in zip(sizes, zip(*pieces, strict=True), strict=True):
+            sketches = torch.stack(of_tile).float()
+            similarities += size * sketches @ sketches.T
+            lengths.append(sketches[is_claimed].sum(0).norm())
+        alignments = _alignments(products[is_claimed].sum(0), torch.stack(lengths), sizes)
+        return Match(scores[is_claimed].numpy(), scores[~is_claimed].numpy(), alignments, _distinctness(similarities))
 
     def _gradient(self, row: Batch) -> list[Tensor] | None:
         """Return the tiles of a row's gradient, each with a length of 1 or 0, or None if it has none.
 
-        The loss starts at a random place in the first half of the row's predictions, so that training on the starts
-        of rows is not enough. Each prediction is weighted by its own loss, since the surprising ones set a row apart.
+        The loss covers one half of the row's predictions, so that training on the starts or the ends of rows is not
+        enough. Each prediction is weighted by its own loss, since the surprising ones set a row apart.
         """
         mask = np.ones(row.targets.shape, bool) if row.mask is None else row.mask.copy()
         counted = np.flatnonzero(mask)
         if not len(counted):
             return None
-        mask.flat[counted[: self._random.integers(len(counted) // 2 + 1)]] = False
+        other_half = counted[: len(counted) // 2] if self._half else counted[(len(counted) + 1) // 2 :]
+        mask.flat[other_half] = False
         row = Batch(row.tokens, mask, row.positions)
         part = trim(row, int(trimmed_lengths(row, pass_lengths(row.length)).max()))
         model = self._model
@@ -158,6 +209,39 @@ class Probes:
             tensor.flatten()[: rows * columns].view(rows, columns)
             for tensor, (rows, columns) in zip(tensors, self._shapes, strict=True)
         ]
+
+
+def _alignments(products: Tensor, lengths: Tensor, sizes: Tensor) -> tuple[float, float]:
+    """Return how far an update points along a sum of gradients, in the first half of the tiles and in the second.
+
+    Args:
+        products: For each tile, the sum of the gradients' products with the update.
+        lengths: For each tile, the length of the sum of the gradients. Noise gives products of about that size.
+        sizes: The values in each tile.
+    """
+    has_gradient = lengths > 0
+    sizes = sizes * has_gradient
+    z = torch.where(has_gradient, products / lengths, 0.0)
+    is_early = sizes.cumsum(0) - sizes / 2 <= sizes.sum() / 2
+    halves = [sizes * chosen for chosen in (is_early, ~is_early) if (sizes * chosen).any()]
+    found = [float(z @ weights.sqrt() / weights.sum().sqrt()) for weights in halves] or [0.0]
+    return found[0], found[-1]
+
+
+def _distinctness(similarities: Tensor) -> float:
+    """Return by how many standard deviations a gradient is more like itself than like another, apart from their mean.
+
+    It is about 30 for short rows of prose in a small model, 7 for those of a server's log, and 0 for identical ones.
+    """
+    count = len(similarities)
+    if count < 4:
+        return 0.0
+    lengths = similarities.diagonal().sqrt().clamp_min(torch.finfo(torch.float32).eps)
+    cosines = similarities / lengths / lengths[:, None]
+    centred = cosines - cosines.mean(0) - cosines.mean(1, keepdim=True) + cosines.mean()
+    others = centred[~torch.eye(count, dtype=torch.bool)]
+    # Identical rows differ only by rounding, whose ratio would mean nothing.
+    return float((centred.diagonal().mean() - others.mean()) / others.std().clamp_min(1e-3))
 
 
 def _cut(size: int) -> Iterator[slice]:

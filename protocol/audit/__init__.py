@@ -2,8 +2,9 @@
 
 Start at :class:`.auditor.Auditor`. It checks the stated samples (:mod:`.samples`), fetches a part of the signed
 contributions (:mod:`.collection`), and has a :mod:`.prober` look for a few rows of each member (:mod:`.spot_check`).
-The :mod:`.judge` adds up the :mod:`.findings` and signs :mod:`.records`, which every peer keeps in a :mod:`.book` and
-exchanges through a :mod:`.keeper`. None of this is consensus. docs/spec/audits.md is the specification.
+Each such :mod:`.look` adds to the :mod:`.findings`, from which the :mod:`.judge` signs :mod:`.records`. Every peer
+keeps those in a :mod:`.book`, and exchanges them through a :mod:`.keeper`. None of this is consensus.
+docs/spec/audits.md is the specification.
 
 This package may import every package of ``protocol`` before ``watch``, except ``libp2p`` and ``sim``.
 """

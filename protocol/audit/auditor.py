@@ -172,7 +172,7 @@ class Auditor:
             await self._changed.wait(silence)
             return
         head = peer.head
-        is_urgent = self._is_urgent()
+        is_urgent = self._is_urgent(peer.manifest)
         weights = None
         if self._random.random() < self._chance(peer.manifest, is_urgent=is_urgent):
             self._collected = None  # Otherwise there would be three copies of the weights.
@@ -196,9 +196,9 @@ class Auditor:
         await asyncio.sleep(0)  # An idle checker takes it, before the next coin can drop it.
         await self._judge.note_delivery(collector.delivery)
 
-    def _is_urgent(self) -> bool:
+    def _is_urgent(self, manifest: Manifest) -> bool:
         last = self._last
-        return last is None or any(self._judge.is_urgent(last.body.seal.peers[number]) for number in last.counted)
+        return last is None or any(self._judge.urgency(last.body.seal.peers[n], manifest) for n in last.counted)
 
     def _chance(self, manifest: Manifest, *, is_urgent: bool) -> float:
         if self._last is None or not self._interval:
@@ -215,30 +215,32 @@ class Auditor:
         self._collected = None
         body = audited.body
         peers = body.seal.peers
-        known = {number: sent.known(number) for number in audited.claims if not self._judge.is_named(peers[number])}
-        claims = {number: spans for number, spans in audited.claims.items() if known.get(number)}
+        claims = {
+            number: spans
+            for number, spans in audited.claims.items()
+            if sent.known(number) and not self._judge.is_named(peers[number])
+        }
         if all(peers[number] == self._transport.peer_id for number in claims):
             return
         began = self._transport.now()
         credited = await self._credited(manifest, body)
-        findings = {number: self._judge.findings_of(peers[number], manifest) for number in claims}
-        newcomers = {number for number in claims if self._judge.is_new(peers[number])}
+        candidates = {n: self._judge.candidate(peers[n], manifest, units_in(spans)) for n, spans in claims.items()}
         budget = self._allowance.probes_in(self._interval * manifest.round.fragments)
-        rows = rows_for(claims, findings, newcomers, budget, self._random)
-        counts, probes = await spot_check(self._prober, sent, claims, rows, self._random)
+        rows = rows_for(candidates, budget, self._random)
+        halves = {n: self._judge.choose_half(peers[n], manifest, int(self._random.integers(2))) for n in rows}
+        looks, probes = await spot_check(self._prober, sent, claims, rows, halves, self._random)
         seconds = self._transport.now() - began
         self._allowance.note_check(seconds, probes)
         self._pause = RETRY[0]
-        examined = [
-            Examined(peers[n], counts[n], units_in(claims[n]) / known[n], audited.counted[n], credited.get(peers[n], 0))
-            for n in counts
-        ]
-        await self._judge.note_check(manifest, body.outer_step, examined, probes, seconds)
+        examined = [Examined(peers[number], look, credited.get(peers[number], 0)) for number, look in looks.items()]
+        members = [peers[number] for number in claims]
+        await self._judge.note_check(manifest, body.outer_step, members, examined, probes, seconds)
 
     async def _keep_reporting(self) -> None:
         """Sign the records of earlier auditors, so that newcomers get them too. Then show that this one is alive."""
         while not self._keeper.has_asked:  # noqa: ASYNC110 - a server may be down for long
             await asyncio.sleep(1.0)
+        await self._judge.withdraw_unfounded()
         inherited = {signed.subject for signed in self._keeper.book.all() if signed.auditor != self._transport.peer_id}
         await self._keeper.publish([record for peer, record in self._keeper.records().items() if peer in inherited])
         while True:

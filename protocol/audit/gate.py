@@ -163,7 +163,7 @@ class Gate:
         peer, now = claim.peer, self._transport.now()
         if self._is_named(peer):
             return Waiting(0, len(self._line), None, Wait.NAMED.value)
-        if self._has_passed(peer):
+        if self._is_trusted(peer):
             return None  # Its seat lapsed while the verdict was on its way.
         self._line.ask(peer, network_of(origin), now)
         self._read_new_badges()
@@ -198,7 +198,7 @@ class Gate:
 
     def _take_unused_seats(self) -> None:
         for peer, seat in list(self._seats.items()):
-            if self._has_passed(peer):
+            if self._is_trusted(peer):
                 continue  # The verdict has come since the seats were read.
             newcomer = self._newcomer(peer)
             lapse = why_lapsed(newcomer, has_auditor=self._has_auditor)
@@ -265,7 +265,7 @@ class Gate:
         self._seats = {
             peer: self._seats.get(peer) or _Seat(badge, since=now, round=self._round, heard_at=now)
             for peer, badge in self._admission.book.strangers(self._admission.now()).items()
-            if not self._has_passed(peer) and self._admission.admits(peer)
+            if not self._is_trusted(peer) and self._admission.admits(peer)
         }
         for peer in self._seats:
             self._line.serve(peer, now)
@@ -274,9 +274,9 @@ class Gate:
         for peer in self._admission.dismissed & self._networks.keys():
             self._line.penalise(self._networks.pop(peer), self._transport.now())
 
-    def _has_passed(self, peer: str) -> bool:
+    def _is_trusted(self, peer: str) -> bool:
         record = self._keeper.records().get(peer)
-        return peer == self._auditor or (record is not None and record.passed > 0 and not record.is_named)
+        return peer == self._auditor or (record is not None and record.is_trusted)
 
     def _is_named(self, peer: str) -> bool:
         record = self._keeper.records().get(peer)

@@ -3,54 +3,43 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import asdict, replace
 
+from atoll.protocol.membership.admission import TicketAdmission
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import encode
 
 from .collection import Delivery
-from .findings import (
-    CLEAR_RATE,
-    DOUBTED_AT,
-    GENERAL,
-    HIGHEST_RATE,
-    LOWEST_RATE,
-    MOST_EVIDENCE,
-    NAMED_AT,
-    SPECIFIC,
-    TESTS,
-    Count,
-    Findings,
-    honest_rate_of,
-)
+from .findings import NAMED_AT, Findings, Verdict, share_found, weigh
 from .keeper import AuditKeeper
-from .records import WITHHELD_LIMIT, Cause, FailedAudit, ShortRecord, TrackRecord, in_full
+from .look import Look
+from .old_findings import OldFindings
+from .records import PASSES_FOR_TRUST, WITHHELD_LIMIT, Cause, FailedAudit, ShortRecord, TrackRecord, in_full
+from .spot_check import Candidate
 
 FILE = "findings"
 MAX_FINDINGS = 4096
 """The most members whose findings are remembered. Those that were examined longest ago are dropped."""
-SHOWN_FAILURES = 3
-NEW_CHECKS = 8
-"""The checks for which a member without a pass counts as a newcomer."""
+NEW_LOOKS = 8
+"""The looks without a pass after which a newcomer is no longer urgent, and a trusted stranger is a newcomer again."""
+VETERAN = 12
+"""The passes up to which a member's routine looks become rarer. A cheat likely turns soon after it is trusted."""
 ANOTHER_CHANCE = 16
 """The fetches after which the reducers that have withheld their evidence may get a partition again."""
+_DAMAGED = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
 class Examined(NamedTuple):
     """One member in a spot check."""
 
     peer: str
-    counts: tuple[Count, Count]
-    load: float
-    """See :attr:`.findings.Findings.load`."""
-    counted: int
-    """Its tokens in the checked commit."""
+    look: Look
     credited: int
-    """Those in all commits up to that one."""
+    """Its tokens in all commits up to the checked one."""
 
 
 class Judge:
@@ -68,19 +57,33 @@ class Judge:
         self._events = keeper.gossip.events
         self._fetches = 0
         self._findings: dict[str, Findings] = {}
-        with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            self._findings = msgspec.msgpack.decode(keeper.read(FILE), type=dict[str, Findings])
+        self._unfounded: list[str] = []
+        """The members that this auditor has accused without good evidence while it ran atoll 0.10.0."""
+        stored = keeper.read(FILE)
+        with contextlib.suppress(*_DAMAGED):
+            self._findings = msgspec.msgpack.decode(stored, type=dict[str, Findings])
+        with contextlib.suppress(*_DAMAGED):
+            old = msgspec.msgpack.decode(stored, type=dict[str, OldFindings])
+            self._findings = {peer: findings.converted() for peer, findings in old.items()}
+            self._unfounded = [peer for peer, findings in old.items() if findings.is_unfounded]
+
+    async def withdraw_unfounded(self) -> None:
+        """Give back the credit and the place of those members. Call this once the servers have told their records."""
+        records = [self._record_of(peer) for peer in self._unfounded]
+        cleared = [in_full(record) for record in records if record.has_lost_credit]
+        self._unfounded = []
+        if cleared:
+            await self._keeper.publish(cleared)
+            await self._save()
+        for record in cleared:
+            message = f"the finding against {record.peer} is withdrawn, because a faulty test of atoll 0.10.0 made it"
+            self._events("warning", message=f"{message}; if its node was removed, its volunteer can start it again")
 
     def findings_of(self, peer: str, manifest: Manifest) -> Findings:
-        """Return a member's findings. New ones start from its record, which an earlier auditor may have signed."""
+        """Return a member's findings since its last pardon."""
         findings = self._findings.pop(peer, None)
         if findings is None or findings.phase < manifest.audit.pardons.get(peer, 0):
-            record = self._record_of(peer)
-            tokens = record.checked_tokens if findings is None else findings.tokens
-            findings = Findings(manifest.phase, tokens)
-            for tally in findings.tallies:
-                tally.claimed = tokens
-                tally.done = record.credited(tokens)
+            findings = Findings(manifest.phase)
         self._findings[peer] = findings
         if len(self._findings) > MAX_FINDINGS:
             del self._findings[next(iter(self._findings))]
@@ -90,99 +93,143 @@ class Judge:
         record = self._keeper.records().get(peer)
         return record is not None and record.is_named
 
-    def is_new(self, peer: str) -> bool:
-        checks = self._findings[peer].checks if peer in self._findings else 0
-        return peer != self._transport.peer_id and not self._record_of(peer).passed and checks < NEW_CHECKS
+    def urgency(self, peer: str, manifest: Manifest) -> float:
+        """Return how badly a member needs a look, or 0 if a routine one will do.
 
-    def is_urgent(self, peer: str) -> bool:
-        """Return whether a member waits for its first pass, or is in doubt."""
-        findings = self._findings.get(peer)
-        is_doubted = findings is not None and findings.is_doubted
-        return not self.is_named(peer) and (is_doubted or self.is_new(peer))
+        Doubted members come first, and then those that nobody has seen. Of the other newcomers, the one that is nearest
+        to its trust goes first, because that makes room for the next.
+        """
+        record = self._record_of(peer)
+        findings = self.findings_of(peer, manifest)
+        if peer == self._transport.peer_id or record.is_named or findings.suspicion >= NAMED_AT:
+            return 0.0
+        if findings.is_doubted:
+            return PASSES_FOR_TRUST + 1 + findings.suspicion
+        needed = PASSES_FOR_TRUST if self._is_on_trial(peer, manifest) else 1
+        if record.passed >= needed or findings.unpassed >= NEW_LOOKS:
+            return 0.0
+        return 1 + (record.passed if findings.looks else PASSES_FOR_TRUST)
+
+    def candidate(self, peer: str, manifest: Manifest, claimed_rows: int) -> Candidate:
+        passed = min(self._record_of(peer).passed, VETERAN)
+        overdue = (1 + self.findings_of(peer, manifest).waited) / (1 + passed)
+        return Candidate(claimed_rows, self.urgency(peer, manifest), overdue)
+
+    def choose_half(self, peer: str, manifest: Manifest, coin: int) -> int:
+        """Return which half of a member's rows to look for. A doubted member may be leaving out just that one."""
+        findings = self.findings_of(peer, manifest)
+        if not findings.is_doubted:
+            findings.half = coin
+        return findings.half
 
     async def note_statements(self, manifest: Manifest, outer_step: int, faults: Mapping[str, Cause | None]) -> None:
         """Note what is false in the statement of each contributor to a commit. That needs no probe."""
         changed = []
         for peer, cause in faults.items():
             if cause is None and peer in self._findings:
-                findings = self._findings[peer]
-                findings.false_statements = max(findings.false_statements - MOST_EVIDENCE / 2, 0.0)
+                self._findings[peer].note_statement(is_false=False)
             elif cause is not None and peer != self._transport.peer_id and not self.is_named(peer):
                 findings = self.findings_of(peer, manifest)
                 findings.phase = manifest.phase
-                findings.false_statements += MOST_EVIDENCE
-                _note_failure(findings, FailedAudit(manifest.phase, outer_step, cause))
+                findings.note_statement(is_false=True)
+                findings.note_failure(FailedAudit(manifest.phase, outer_step, cause))
                 cost = {"score": 0.0, "level": 0.0, "tokens": 0, "seconds": 0.0}
                 self._events("audit", peer=peer, outer_step=outer_step, outcome="failed", test=cause, **cost)
                 if findings.false_statements >= NAMED_AT:
-                    record = self._record_of(peer)
-                    kept = record.credited(record.checked_tokens)
-                    changed.append(replace(in_full(record), checked_tokens=kept, failed=tuple(findings.failures)))
+                    changed.append(replace(in_full(self._record_of(peer)), failed=tuple(findings.failures)))
         if changed:
             await self._keeper.publish(changed)
             await self._save()
 
     async def note_check(
-        self, manifest: Manifest, outer_step: int, examined: Sequence[Examined], probes: int, seconds: float
+        self,
+        manifest: Manifest,
+        outer_step: int,
+        members: Collection[str],
+        examined: Sequence[Examined],
+        probes: int,
+        seconds: float,
     ) -> None:
-        """Weigh a spot check that has probed so many rows, and publish what follows from it."""
-        checked = [self.findings_of(member.peer, manifest) for member in examined]
-        for member, findings in zip(examined, checked, strict=True):
-            findings.note_counts(member.counts, member.load)
-        is_clear = any(honest_rate_of(findings, SPECIFIC, checked) <= CLEAR_RATE for findings in checked)
-        has_controls = any(member.counts[SPECIFIC].probes for member in examined)
-        deciding = SPECIFIC if is_clear and has_controls else GENERAL
+        """Weigh a spot check of some of a commit's ``members`` with so many probes, and publish the results."""
+        known = {peer: self.findings_of(peer, manifest) for peer in members}
+        looks = {member.peer: member.look for member in examined}
+        verdicts = weigh(known, looks, outer_step, manifest.phase)
         changed = []
         outcomes = []
-        for member, findings in zip(examined, checked, strict=True):
+        for member in examined:
             if member.peer == self._transport.peer_id or self.is_named(member.peer):
                 continue
-            rates = [honest_rate_of(findings, test, checked) for test in TESTS]
-            findings.phase = manifest.phase
-            outcome, score = weigh(findings, member, outer_step, rates, deciding)
-            outcomes.append(outcome)
-            record = self._next_record(member, findings, outer_step, has_passed=outcome == "passed")
+            verdict = verdicts[member.peer]
+            outcomes.append(verdict.outcome)
+            record = self._next_record(member, manifest, outer_step, has_passed=verdict.outcome == "passed")
             if record != self._record_of(member.peer):
                 changed.append(record)
-            self._events(
-                "audit",
-                peer=member.peer,
-                outer_step=outer_step,
-                outcome=outcome,
-                test="replay",
-                score=round(score, 3),
-                level=1.0,
-                share=round(findings.share, 3),
-                rows=member.counts[GENERAL].probes,
-                missed=[count.missed for count in member.counts],
-                tolerated=[round(rate, 3) for rate in rates],
-                tokens=member.counts[GENERAL].probes * manifest.tokens_per_unit,
-                seconds=round(seconds, 1),
-            )
+            self._log(member, verdict, manifest, outer_step, seconds)
         before = self._keeper.activity
-        verdicts = len(outcomes) - outcomes.count("skipped")
+        decided = len(outcomes) - outcomes.count("skipped")
         activity = replace(
             before,
-            audits=before.audits + verdicts,
+            audits=before.audits + decided,
             skipped=before.skipped + outcomes.count("skipped"),
             tokens=before.tokens + probes * manifest.tokens_per_unit,
             seconds=seconds,
             obstacle="",
-            audited_at=int(self._transport.wall()) if verdicts else before.audited_at,
+            audited_at=int(self._transport.wall()) if decided else before.audited_at,
         )
         await self._keeper.publish([*changed, activity])
         await self._save()
 
-    def _next_record(self, member: Examined, findings: Findings, outer_step: int, *, has_passed: bool) -> TrackRecord:
-        record = in_full(self._record_of(member.peer))
-        if findings.suspicion >= NAMED_AT:
-            kept = round(findings.share * member.credited)
-            return replace(record, checked_tokens=kept, failed=tuple(findings.failures))
+    def _log(self, member: Examined, verdict: Verdict, manifest: Manifest, outer_step: int, seconds: float) -> None:
+        look = member.look
+        findings = self._findings[member.peer]
+        self._events(
+            "audit",
+            peer=member.peer,
+            outer_step=outer_step,
+            outcome=verdict.outcome,
+            test="replay",
+            score=round(share_found(look, verdict.standard), 3),
+            level=1.0,
+            share=round(findings.share if findings.shares else 1.0, 3),
+            rows=look.rows,
+            missed=list(look.missed),
+            tolerated=[round(rate, 3) for rate in verdict.standard.miss_rates(look)],
+            z=round(look.z, 2),
+            expected=round(verdict.standard.expected, 2),
+            alignment=round(look.alignment, 1),
+            tokens=look.rows * manifest.tokens_per_unit,
+            seconds=round(seconds, 1),
+        )
+
+    def _next_record(self, member: Examined, manifest: Manifest, outer_step: int, *, has_passed: bool) -> TrackRecord:
+        findings = self._findings[member.peer]
+        before = self._record_of(member.peer)
+        record = in_full(before)
         if has_passed:
             return replace(record, passed=record.passed + 1, checked_tokens=member.credited, checked_step=outer_step)
-        if findings.is_short:
-            return ShortRecord(**asdict(record), share=round(findings.share, 2), phase=findings.phase)
-        return record
+        unchecked = max(member.credited - record.checked_tokens, 0)
+        kept = member.credited - round((1 - findings.share) * unchecked)
+        if findings.suspicion >= NAMED_AT and self._may_flag(member.peer, manifest):
+            return replace(record, checked_tokens=kept, failed=tuple(findings.failures))
+        if findings.suspicion >= NAMED_AT or (isinstance(before, ShortRecord) and findings.shares):
+            return ShortRecord(**asdict(record), share=round(kept / max(member.credited, 1), 2), phase=findings.phase)
+        if findings.unfound >= NEW_LOOKS and before.is_trusted and self._is_on_trial(member.peer, manifest):
+            findings.unpassed = 0  # It is urgent again, like any newcomer.
+            return replace(record, passed=0)
+        return before
+
+    def _may_flag(self, peer: str, manifest: Manifest) -> bool:
+        """Return whether statistics may flag a member. They never remove an invited one, which only loses credit.
+
+        The auditor decides this, so that it also holds for nodes of older releases.
+        """
+        return not manifest.removes_failed or manifest.access.admit == "open" or self._is_on_trial(peer, manifest)
+
+    def _is_on_trial(self, peer: str, manifest: Manifest) -> bool:
+        """Return whether a member is a stranger that has to earn its admission."""
+        admission = self._transport.admission
+        is_invited = isinstance(admission, TicketAdmission) and admission.is_invited(peer)
+        return manifest.access.admit == "earned" and not is_invited
 
     async def note_delivery(self, delivery: Delivery) -> None:
         records = [self._record_of(peer) for peer in sorted(delivery.delivered | delivery.withheld)]
@@ -207,26 +254,3 @@ class Judge:
 
     async def _save(self) -> None:
         await self._keeper.write(FILE, lambda: encode(self._findings))
-
-
-def weigh(
-    findings: Findings, member: Examined, outer_step: int, rates: Sequence[float], deciding: int
-) -> tuple[str, float]:
-    """Add a check to a member's findings, and return its outcome and the share of the work that it has found."""
-    # A check stands for all work since the last one. Otherwise a cheat could train only while it is watched.
-    tokens = max(member.credited - findings.tokens, member.counted)
-    findings.tokens = member.credited
-    evidence = [findings.weigh(test, member.counts[test], rates[test], tokens) for test in TESTS]
-    passing_rate = min(rates[SPECIFIC], HIGHEST_RATE) if deciding == SPECIFIC else LOWEST_RATE
-    has_passed = findings.try_to_pass(member.counts[deciding], passing_rate)
-    test = evidence.index(max(evidence)) if max(evidence) > 0 else deciding
-    score = min(max(member.counts[test].share(rates[test]), 0.0), 1.0)
-    if max(evidence) > 0:
-        _note_failure(findings, FailedAudit(findings.phase, outer_step, "replay", score, 1.0))
-    if max(evidence) >= DOUBTED_AT or findings.suspicion >= NAMED_AT:
-        return "failed", score
-    return "passed" if has_passed else "skipped", score
-
-
-def _note_failure(findings: Findings, failure: FailedAudit) -> None:
-    findings.failures = [*findings.failures, failure][-SHOWN_FAILURES:]

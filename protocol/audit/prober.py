@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,6 +15,35 @@ Update = Callable[[slice], Floats]
 """Returns a range of one member's contribution, with NaN where it is unknown. It may block."""
 
 
+class Row(NamedTuple):
+    """One training sequence."""
+
+    source: int
+    unit: int
+    """Its sample unit in that source."""
+
+
+class Drawn(NamedTuple):
+    """Some rows that a member has claimed, and *controls*: rows from the same files that it has not."""
+
+    rows: list[Row]
+    controls: list[Row]
+
+
+class Match(NamedTuple):
+    """How well one update matches the gradients of some rows. A row without a gradient is left out."""
+
+    scores: Floats
+    """That of each claimed row. It is positive if the update lowers the row's loss."""
+    control_scores: Floats
+    alignments: tuple[float, float]
+    """How far the update points along all claimed rows together, in the half of the model at its input and in the
+    other one. The unit is the standard deviation that noise would give."""
+    distinctness: float
+    """How unlike each other the gradients are: the product of one with itself, in standard deviations of its products
+    with the others. No update has any influence on it."""
+
+
 class Prober(Protocol):
     """Compares the gradients of single rows with members' updates. Its methods may raise :class:`AtollError`."""
 
@@ -24,26 +53,25 @@ class Prober(Protocol):
     async def epoch_units(self) -> int:
         """Return the sample units after which the data repeats."""
 
-    async def draw(self, spans: Sequence[Span], count: int, random: np.random.Generator) -> list[int]:
-        """Return up to ``count`` different sample units of ``spans``. Each unit is equally likely to be among them."""
+    async def draw(self, spans: Sequence[Span], count: int, random: np.random.Generator) -> Drawn:
+        """Return up to ``count`` different rows of ``spans``, and controls. Each row is equally likely to be drawn."""
 
     async def match(
         self,
         weights: NDArray[np.float16],
         places: Sequence[slice],
-        updates: Sequence[Update],
-        units: Sequence[int],
+        update: Update,
+        drawn: Drawn,
+        half: int,
         random: np.random.Generator,
-    ) -> Floats:
-        """Return how well each update matches the gradient of each unit's row, with shape [updates, units, 2].
-
-        The first score is that of all places, and the second that of the half which is nearest to the model's input.
-        A score is positive if the update lowers the row's loss. It is NaN if the row has no gradient.
+    ) -> Match:
+        """Compare one member's update with its rows and their controls.
 
         Args:
             weights: The global weights before the round.
             places: The ranges to compare. Each begins where a matrix does, and ends within it.
-            updates: The members' contributions.
-            units: The sample units.
+            update: The member's contribution.
+            drawn: The rows. Some of them are used up for the whitening.
+            half: Which half of each row's predictions to look for: 0 for the first, or 1.
             random: The auditor's secret randomness.
         """

@@ -13,6 +13,8 @@ from atoll.protocol.wire.transport import PeerId
 
 MAX_FAILED = 4
 """The most failed audits in a record."""
+PASSES_FOR_TRUST = 3
+"""The passes that end a stranger's trial. With fewer, a cheat gains new identities faster than it loses old ones."""
 WITHHELD_LIMIT = 3
 """A reducer that has withheld its evidence in so many audits in a row gets no more partitions."""
 
@@ -50,7 +52,7 @@ class TrackRecord(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_f
 
     peer: Peer
     passed: Natural = 0
-    """The audits that it has passed."""
+    """The audits that it has passed. A stranger starts again at 0 if its trust expires."""
     checked_tokens: Natural = 0
     """The tokens that it keeps if it is named: those that it has trained, as far as the audits show."""
     checked_step: Natural = 0
@@ -71,6 +73,11 @@ class TrackRecord(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_f
         return self.is_named or isinstance(self, ShortRecord)
 
     @property
+    def is_trusted(self) -> bool:
+        """Whether a stranger with this record is no newcomer."""
+        return self.passed >= PASSES_FOR_TRUST and not self.has_lost_credit
+
+    @property
     def is_withholding(self) -> bool:
         return self.withheld >= WITHHELD_LIMIT
 
@@ -80,7 +87,10 @@ class TrackRecord(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_f
 
 
 class ShortRecord(TrackRecord, frozen=True, tag="short"):
-    """The record of a peer that is not named, but has clearly done less than two thirds of its claimed work."""
+    """The record of an invited member whose work keeps being missed. It loses credit, but is not removed.
+
+    An auditor of atoll 0.10.0 signs it for anybody who seems to do less than two thirds of the claimed work.
+    """
 
     share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 1.0
     """The share that it has done, and for which it is credited."""

@@ -1,7 +1,7 @@
 """When a stranger gets a seat and when it loses one, as pure functions of what a server knows (docs/spec/seats.md).
 
-A *stranger* holds a public ticket. It is a *newcomer* from its admission until it passes an audit. Invited members, and
-strangers that have passed, are *trusted*. :mod:`atoll.protocol.audit.gate` collects the arguments.
+A *stranger* holds a public ticket. It is a *newcomer* from its admission until it has passed three audits.
+Invited members, and strangers that have, are *trusted*. :mod:`atoll.protocol.audit.gate` collects the arguments.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ STALLED_AFTER = 6 * 3600.0
 """The seconds that it gets in any case. Idle newcomers that fill the quorum would otherwise stop the rounds forever."""
 UNPROVEN_AFTER = 24 * 3600.0
 """The seconds that it gets to pass. It may send work that no audit can judge."""
-AUDITS_PER_SEAT = 1.5
-"""The usual number of checks from one admission to the next, since one may be under way or end without a pass."""
+AUDITS_PER_SEAT = 3.5
+"""The usual number of checks from one admission to the next: three passes, and one that is under way or has none."""
 
 
 class Admit(Enum):
@@ -48,7 +48,7 @@ class Wait(Enum):
         "firewall with `atoll doctor`, or tell the organiser"
     )
     NO_AUDITOR = "the run's auditor is not working, and only the organiser can change that"
-    QUARTER = "earlier newcomers have to pass an audit first"
+    QUARTER = "earlier newcomers have to pass their audits first"
     TURN = "others come first"
     NETWORK = "a member from the same network was removed, or was admitted and never trained, a short time ago"
     NAMED = "this node has failed its audits, and needs the organiser's pardon"

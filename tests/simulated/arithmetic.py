@@ -6,7 +6,8 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from atoll.node.runtime.auditing.rows import draw_units
+from atoll.node.runtime.auditing.rows import draw_rows
+from atoll.protocol.audit.prober import Match
 
 from .support.elastic_swarms import BATCH, TOKENS, elastic_manifest
 from .swarm import start_params
@@ -44,13 +45,16 @@ class ArithmeticProber:
         return 2**53
 
     async def draw(self, spans, count, random):
-        return draw_units(None, spans, count, random)
+        return draw_rows(None, spans, count, random)
 
-    async def match(self, weights, places, updates, units, random):
-        sent = np.nan_to_num([np.concatenate([update(place) for place in places]) for update in updates])
-        gradients = np.array([_direction(1 + unit, self.parameters) for unit in units])
-        scores = sent @ np.concatenate([gradients[:, place] for place in places], axis=1).T
-        return np.stack([scores, scores], -1)
+    async def match(self, weights, places, update, drawn, half, random):
+        sent = np.nan_to_num(np.concatenate([update(place) for place in places]))
+        sent = sent / max(np.linalg.norm(sent), 1e-30)
+        gradients = np.array([_direction(1 + row.unit, self.parameters) for row in (*drawn.rows, *drawn.controls)])
+        scores = np.sqrt(12) * np.concatenate([gradients[:, place] for place in places], axis=1) @ sent
+        claimed, controls = np.split(scores, [len(drawn.rows)])
+        alignment = float(claimed.sum() / np.sqrt(len(claimed)))
+        return Match(claimed, controls, (alignment, alignment), np.sqrt(len(sent)) / 2)
 
 
 class ArithmeticToy:

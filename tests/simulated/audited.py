@@ -54,10 +54,11 @@ class TimedProber:
         self._prober, self._probe_time = prober, probe_time
         self.units = 0
 
-    async def match(self, weights, places, updates, units, random):
-        self.units += len(units)
-        await asyncio.sleep(self._probe_time * len(units))
-        return await self._prober.match(weights, places, updates, units, random)
+    async def match(self, weights, places, update, drawn, half, random):
+        rows = len(drawn.rows) + len(drawn.controls)
+        self.units += rows
+        await asyncio.sleep(self._probe_time * rows)
+        return await self._prober.match(weights, places, update, drawn, half, random)
 
 
 @dataclass

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 
 from atoll.node.data.loader import open_samples
+from atoll.node.data.samples import Batch
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.files import looking_in
 from atoll.node.organiser.drafts.manifest_draft import Tables
@@ -36,12 +37,12 @@ TOY = {"width": 32, "layers": 1, "heads": 2, "kv_heads": 2, "ffn": 96}
 class Toy:
     """A new run as ``atoll manifest new`` drafts it, with its model and its samples.
 
-    ``flags`` are that command's options, and ``words`` its ``--set`` words.
+    ``flags`` are that command's options, ``words`` its ``--set`` words, and ``shape`` changes that of ``TOY``.
     """
 
-    def __init__(self, folder: Path, *, nodes=8, rounds=100, words=(), layers=1, **flags):
+    def __init__(self, folder: Path, *, nodes=8, rounds=100, words=(), shape=None, **flags):
         flags = {"context": 32, "batch": 4, "inner_steps": 10, "codec": "int2"} | flags
-        shape = {} if "model" in flags else TOY | {"layers": layers}
+        shape = {} if "model" in flags else TOY | (shape or {})
         sizes = [f"model.{key}={value}" for key, value in shape.items()]
         tokens = nodes * rounds * flags["inner_steps"] * flags["batch"] * flags["context"]
         file = folder / "run.toml"
@@ -83,6 +84,11 @@ class Toy:
 
 def units_of(spans):
     return np.concatenate([np.arange(span.start, span.start + span.count) for span in spans])
+
+
+def masked(batch, is_trained):
+    mask = np.ones(batch.targets.shape, bool) if batch.mask is None else batch.mask
+    return Batch(batch.tokens, mask & is_trained, batch.positions)
 
 
 class LearningIsland(SimulatedIsland):
@@ -151,7 +157,14 @@ class LazyIsland(LearningIsland):
 class PartialIsland(LearningIsland):
     """Claims all its samples, and sends a part of the work at the length of the whole. ``part`` is one of ``PARTS``."""
 
-    PARTS = ("the first step", "a third of the steps", "the start of each row", "the last layer")
+    PARTS = (
+        "the first step",
+        "a third of the steps",
+        "the start of each row",
+        "the end of each row",
+        "the first layer",
+        "the last layer",
+    )
 
     def __init__(self, toy, step_time, part, params, length):
         super().__init__(toy, step_time)
@@ -162,9 +175,13 @@ class PartialIsland(LearningIsland):
     @cached_property
     def learner(self):
         learner = self.toy.learner(self.local)
+        samples = learner.samples
+        context = self.toy.model.context
         if self._part == "the start of each row":
-            samples = learner.samples
-            learner.samples = SimpleNamespace(batch=lambda units: samples.batch(units).shortened(samples.context // 8))
+            learner.samples = SimpleNamespace(batch=lambda units: samples.batch(units).shortened(context // 8))
+        if self._part == "the end of each row":
+            last_quarter = np.arange(context) >= context - context // 4
+            learner.samples = SimpleNamespace(batch=lambda units: masked(samples.batch(units), last_quarter))
         return learner
 
     def _train(self, first):
@@ -177,9 +194,11 @@ class PartialIsland(LearningIsland):
             self.learner.optimizer.reset()
         before = self.local.copy()
         super()._train(first)
+        ends = np.cumsum([sum(sizes) for sizes in spec_of(self.toy.model).layer_sizes])  # The embedding comes first.
         if self._part == "the last layer":
-            frozen = sum(map(sum, spec_of(self.toy.model).layer_sizes[:-2]))
-            self.local[:frozen] = before[:frozen]
+            self.local[: ends[-3]] = before[: ends[-3]]
+        if self._part == "the first layer":
+            self.local[ends[1] : ends[-2]] = before[ends[1] : ends[-2]]
 
     def _snapshot(self):
         self._is_first = True

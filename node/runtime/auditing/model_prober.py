@@ -14,19 +14,18 @@ from numpy.typing import NDArray
 from atoll.node.data.loader import epoch_tokens
 from atoll.node.data.samples import Batch, Samples
 from atoll.node.models.spec import ModelSpec
-from atoll.protocol.audit.prober import Update
+from atoll.protocol.audit.prober import Drawn, Match, Row, Update
 from atoll.protocol.base.shutdown import aside
-from atoll.protocol.base.vectors import Floats
 from atoll.protocol.wire.messages import Span
 
 from ..fetching.data_feed import DataFeed
-from .rows import by_part, draw_units
+from .rows import by_part, draw_rows, read_rows
 
 if TYPE_CHECKING:
     from atoll.node.training.held_model import HeldModel
 
 WHITENING_ROWS = 16
-"""The rows of a check from which the whitening is learned."""
+"""The rows of a look from which the whitening is learned."""
 
 
 class Means(Protocol):
@@ -67,47 +66,48 @@ class ModelProber:
         samples, _ = await self._means.data()
         return epoch_tokens(samples) // (await self._means.spec()).config.context
 
-    async def draw(self, spans: Sequence[Span], count: int, random: np.random.Generator) -> list[int]:
+    async def draw(self, spans: Sequence[Span], count: int, random: np.random.Generator) -> Drawn:
         samples, _ = await self._means.data()
-        units: list[int] = await self._run(partial(draw_units, samples, spans, count, _child_of(random)))
-        return units
+        drawn: Drawn = await self._run(partial(draw_rows, samples, spans, count, _child_of(random)))
+        return drawn
 
     async def match(
         self,
         weights: NDArray[np.float16],
         places: Sequence[slice],
-        updates: Sequence[Update],
-        units: Sequence[int],
+        update: Update,
+        drawn: Drawn,
+        half: int,
         random: np.random.Generator,
-    ) -> Floats:
+    ) -> Match:
         model = await self._means.model()
         from atoll.node.training.probes import Probes
 
-        rows = await self._read(units)
-        # Whitening damps the directions of its own rows, so those must not be scored.
-        chosen = set(random.choice(len(units), min(WHITENING_ROWS, len(units) // 3), replace=False).tolist())
-        scored = [number for number in range(len(units)) if number not in chosen]
+        claimed = set(drawn.rows)
+        batches = await self._read([*drawn.rows, *drawn.controls])
+        # Whitening damps the directions of its own rows, so those must not be scored. Both kinds give the same share.
+        share = min(WHITENING_ROWS / len(batches), 1 / 3)
+        whitening = [row for kind in drawn for row in kind[: int(share * len(kind))]]
         with model.checking():
-            probes = await self._run(partial(Probes, model, weights, places, _child_of(random)))
-            for number in chosen:
-                await self._run(partial(probes.learn, rows[units[number]]))
-            await self._run(partial(probes.whiten, updates))
-            for number in scored:
-                await self._run(partial(probes.probe, rows[units[number]]))
-        scores = np.full((len(updates), len(units), 2), np.nan, np.float32)
-        scores[:, scored] = await self._run(probes.scores)
-        return scores
+            probes = await self._run(partial(Probes, model, weights, places, half, _child_of(random)))
+            for row in whitening:
+                await self._run(partial(probes.learn, batches.pop(row)))
+            await self._run(partial(probes.whiten, update))
+            for row, batch in batches.items():
+                await self._run(partial(probes.probe, batch, is_claimed=row in claimed))
+        match: Match = await self._run(probes.result)
+        return match
 
-    async def _read(self, units: Sequence[int]) -> dict[int, Batch]:
+    async def _read(self, rows: Sequence[Row]) -> dict[Row, Batch]:
         samples, feed = await self._means.data()
-        rows: dict[int, Batch] = {}
+        batches: dict[Row, Batch] = {}
         with contextlib.nullcontext() if feed is None else feed.auditing() as audit_feed:
-            for part, some in (await self._run(partial(by_part, samples, units))).items():
+            for part, some in (await self._run(partial(by_part, samples, rows))).items():
                 if audit_feed is not None and part is not None:
                     await audit_feed.prepare(part)
-                batch = await self._run(partial(samples.batch, np.array(some, np.int64)))
-                rows |= {unit: batch.rows(slice(row, row + 1)) for row, unit in enumerate(some)}
-        return rows
+                batch = await self._run(partial(read_rows, samples, some))
+                batches |= {row: batch.rows(slice(index, index + 1)) for index, row in enumerate(some)}
+        return batches
 
 
 def _child_of(random: np.random.Generator) -> np.random.Generator:

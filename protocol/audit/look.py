@@ -1,0 +1,110 @@
+"""What one look at a member shows (docs/spec/audits.md, A look). These are pure calculations.
+
+Finding a member's rows proves work. Missing them proves nothing, unless they could have been found. So each of the two
+tests has a result, and a prediction of what honest work would give in those very rows:
+
+- The *specific* test asks whether the claimed rows match the update better than controls from the same files.
+  Only training on the rows themselves achieves that.
+- The *general* test asks whether the update has anything to do with the rows, in both halves of the model. It tells
+  work from noise and from passes that are cut short, and needs no controls.
+
+The rows of a file are not independent, so a look is one observation, however many rows it has.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+import numpy as np
+
+from .prober import Match
+
+FEWEST_PROBES = 12
+"""Fewer rows and controls do not show how alike they are."""
+TELLING = 2.5
+"""The z at which the specific test finds work. Chance gives it once in 160 looks. A lower prediction says nothing."""
+WITNESSING = 2.0
+"""The predicted z from which a look shows how well the specific test works in its round."""
+ALIGNED, UNRELATED = 4.0, 2.5
+"""The alignments above which the general test finds work, and below which it finds none. Honest work gives over 10."""
+GENERAL_SIGNAL = 5.5
+"""The findability times the root of the rows from which honest work is reliably aligned, such as 1 with 32 rows."""
+
+
+@dataclass(frozen=True)
+class Look:
+    """The results of both tests for one member in one commit."""
+
+    rows: int
+    z: float
+    """How much better the rows match than the controls, in the standard deviations of chance. It is 0 without any."""
+    predicted: float
+    """The z of honest work, as far as the rows tell."""
+    alignment: float
+    """The lower one of the two halves of the model."""
+    is_aligned_if_honest: bool
+    missed: tuple[int, int] = (0, 0)
+    """The rows that match no better than the median control, and those whose loss the update does not lower."""
+
+    @classmethod
+    def of(cls, match: Match, claimed_rows: int) -> Look:
+        rows = len(match.scores)
+        controls = len(match.control_scores)
+        # Every other row of the claim disturbs a row's score a little, and those disturbances add up like noise.
+        findability = match.distinctness / math.sqrt(claimed_rows) if rows + controls >= FEWEST_PROBES else 0.0
+        # This is the Mann-Whitney test. With 32 rows and 32 controls, a z of 6.9 means that every row beats them all.
+        highest_z = math.sqrt(3 * rows * controls / (rows + controls + 1))
+        wins = np.sign(match.scores[:, None] - match.control_scores)
+        median = np.median(match.control_scores) if controls else -math.inf
+        return cls(
+            rows=rows,
+            z=highest_z * float(wins.mean()) if wins.size else 0.0,
+            predicted=highest_z * math.erf(findability / 2),  # The wins of normal scores that are shifted by so much
+            alignment=min(match.alignments),
+            is_aligned_if_honest=findability * math.sqrt(rows) >= GENERAL_SIGNAL,
+            missed=(int((match.scores <= median).sum()), int((match.scores <= 0).sum())),
+        )
+
+    @property
+    def is_aligned(self) -> bool:
+        return self.alignment >= ALIGNED
+
+
+@dataclass(frozen=True)
+class Standard:
+    """What a member's look is held to, given how the other members do."""
+
+    expected: float
+    """The z that its honest work should reach."""
+    provable: float
+    """The part of that which another member has reached in the same commit. Only this can count against it."""
+    must_align: bool
+
+    @classmethod
+    def of(cls, look: Look, usual_level: float, witnesses: Iterable[Look]) -> Standard:
+        """Lower a look's prediction to what the others reach. They can never raise it.
+
+        Args:
+            look: The member's look.
+            usual_level: The share of its predictions that the median member has reached lately. A few members that
+                forge easily found updates cannot move it.
+            witnesses: The looks at other members in the same commit. They show at once if all rows have become hard to
+                find, as they do when the learning rate reaches zero.
+        """
+        witnesses = list(witnesses)
+        level = min(usual_level, 1.0)
+        present_level = max((one.z / one.predicted for one in witnesses if one.predicted >= WITNESSING), default=0.0)
+        return cls(
+            expected=level * look.predicted,
+            provable=min(level, present_level) * look.predicted,
+            must_align=look.is_aligned_if_honest and any(one.is_aligned for one in witnesses),
+        )
+
+    def miss_rates(self, look: Look) -> tuple[float, float]:
+        """Return about which share of its rows each test may miss. It is a half where the test says nothing."""
+        # With as many controls as rows, the highest z is about the root of 1.5 times the rows.
+        specific = 0.5 - self.provable / 4 / math.sqrt(1.5 * look.rows) if self.provable >= TELLING else 0.5
+        general = 0.5 * math.erfc(UNRELATED / math.sqrt(2 * look.rows)) if self.must_align else 0.5
+        return specific, general
