@@ -32,6 +32,7 @@ from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.signed_manifest import load_signed
 from atoll.protocol.sync.file_list import CONVERTED
 from atoll.protocol.sync.files import files_beside
+from atoll.protocol.wire import succession
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.delegation import Grant, grant_from_text, may_pause
 from atoll.protocol.wire.identity import Ed25519Signer, load_identity, load_or_create_identity
@@ -219,7 +220,10 @@ class HostFolder:
     def other_run(self, held: str, difference: str) -> StateError:
         """Return the error for a command line that asks for another run than the one with the id ``held``."""
         run = f"run {held[:12]}" if held else "another run"
-        return StateError(f"{self.path} holds {run}, {difference}; for a new run, choose another folder with --state")
+        advice = "for a new run, choose another folder with --state"
+        if (self.path / succession.FILE).exists():  # Without --after, the new run would even get another key.
+            advice += f". Nodes with --follow go on to it only if you give --after, for example with {self.path}"
+        return StateError(f"{self.path} holds {run}, {difference}; {advice}")
 
     def copy_manifest(self, source: Path) -> None:
         """Copy a manifest and the files that it pins into the folder."""

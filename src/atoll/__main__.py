@@ -140,7 +140,8 @@ def run(arguments: Sequence[str] | None = None) -> int:
         return result if isinstance(result, int) and not isinstance(result, bool) else 0
     except AtollError as error:
         # The advice names local paths, so it is no part of the error, which other peers may get to see.
-        advice = f". To update, {how_to_update()}" if "update atoll" in str(error) else ""
+        lacks_advice = "update atoll" in str(error) and ". To update, " not in str(error)  # A follower quotes its node.
+        advice = f". To update, {how_to_update()}" if lacks_advice else ""
         return _fail(fit(str(error)) + advice, error.exit_code)
     except _ClickException as error:
         if type(error).__name__ == "NoArgsIsHelpError":  # A bare `atoll manifest` prints its help.

@@ -33,6 +33,8 @@ CUT_NAME = 15
 LOWEST_PRIORITY = 19
 AFTER_PROGRAM = re.compile(r" --?\w|(?<=\.exe) ", re.IGNORECASE)
 """Where the program ends in a command line that was rewritten as one string, as by Chromium or Wine."""
+WINDOWS_PROGRAM = re.compile(r"[a-z]:\\.*?\.exe(?= |\Z)", re.IGNORECASE)
+"""A program's path under Wine. A part of it may look like an option, as in ``Tides -Remastered-``."""
 
 
 def plain_name(program: str) -> str:
@@ -105,6 +107,8 @@ def _whole_name(process: psutil.Process) -> str:
 
 
 def _without_options(argument: str) -> str:
+    if program := WINDOWS_PROGRAM.match(argument):
+        return program[0]
     return AFTER_PROGRAM.split(argument, maxsplit=1)[0]
 
 

@@ -87,6 +87,19 @@ def test_a_corrected_run_also_replaces_the_wrong_one(host, runs, wrong_run):
     assert f"from run {runs['b'].hex()[:12]} and run {runs['a'].hex()[:12]} to this one" in said
 
 
+def test_the_refusal_of_a_changed_next_run_says_how_nodes_follow(host, runs):
+    start(host, "b", "server", "two")
+    assert "only if you give --after" in host("--manifest", "c", state="two", is_first=False).errors[0]
+    assert "--after" not in host("--manifest", "c", state="server", is_first=False).errors[0]
+
+
+def test_a_next_run_with_a_newer_protocol_warns_of_older_followers(host, runs):
+    earlier = Manifest.load(Path("a"))
+    Path("newer").write_text(earlier.replace(name="newer", protocol=earlier.protocol + 1).sign(OWNER).to_toml())
+    assert "older atoll" not in start(host, "b", "server", "two")
+    assert f"--set protocol={earlier.protocol} " in start(host, "newer", "two", "three")
+
+
 @pytest.mark.parametrize(("third_after", "fourth_after"), [("far/b/b", "server"), ("server", "far/b/b")])
 def test_any_earlier_folder_leads_on_from_all_runs(host, runs, third_after, fourth_after):
     start(host, "b", "server", "far/b/b")

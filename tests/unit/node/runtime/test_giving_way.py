@@ -247,6 +247,7 @@ def waiting(first_argument, program, monkeypatch):
         ("atest-潮汐表のシミュレーター", "games/atest-Tide Tables/atest-潮汐表のシミュレーター"),
         ("atest-TideTablesSimulator.exe", "C:\\atest-Tide Tables\\atest-TideTablesSimulator.exe"),
         ("atest-TideTablesSimulator.exe", "C:\\atest-Tide Tables\\atest-TideTablesSimulator.exe /windowed"),
+        ("atest-TideTablesSimulator.exe", "C:\\atest-Tide -Remastered-\\atest-TideTablesSimulator.exe -dx11"),
         ("atest-TideTablesSimulator", "games/atest-TideTablesSimulator --saves=/home/atest-Tide"),
     ],
 )

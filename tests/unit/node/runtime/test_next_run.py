@@ -262,6 +262,11 @@ def test_it_exits_after_a_crash_a_mistake_or_a_first_run_that_it_has_never_reach
     assert (done.code, done.text) == (exit_code, "atoll: error: the cause\n")
 
 
+def test_it_says_once_how_to_update(follow):
+    done = follow(shown(A), (Outcome(8, "update atoll to take part. To update, run pip"),))
+    assert done.text.count("To update") == 1
+
+
 def test_an_invitation_serves_its_own_run_and_the_node_follows_on(follow):
     def invitation(manifest):
         ticket = Invitation.issue(manifest.run_id, OWNER, [OWNER.peer_id], uses=1, expires=LATEST)
