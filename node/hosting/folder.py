@@ -222,7 +222,7 @@ class HostFolder:
         run = f"run {held[:12]}" if held else "another run"
         advice = "for a new run, choose another folder with --state"
         if (self.path / succession.FILE).exists():  # Without --after, the new run would even get another key.
-            advice += f". Nodes with --follow go on to it only if you give --after, for example with {self.path}"
+            advice += f". Nodes that follow you go on to it only if you give --after, for example with {self.path}"
         return StateError(f"{self.path} holds {run}, {difference}; {advice}")
 
     def copy_manifest(self, source: Path) -> None:
