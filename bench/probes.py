@@ -3,13 +3,13 @@
 ``strength``
     Trains a preset with the node's learner, and then one round with as many tokens for each hidden weight as a member
     has in the plan of ``--preset 150m --nodes 12 --days 14``. The update gets a residual and is encoded with ``int2``.
-    A row's *z* is its distance from the median control, in the controls' standard deviations. It is reported for all
-    matrices, and for the share of them that a check of that plan compares::
+    It reports the results of some looks beside their predictions, for all matrices and for the share of them that a
+    check of that plan compares::
 
         python -m bench.probes strength --preset 10m --layers 2
 
 ``time``
-    Times a check with random weights. :mod:`bench.verdicts` calculates from that how long a verdict takes::
+    Times a look with random weights. :mod:`bench.verdicts` calculates from that how long a verdict takes::
 
         python -m bench.probes time --preset 150m
 """
@@ -22,6 +22,7 @@ import sysconfig
 import time
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -40,8 +41,8 @@ from atoll.node.training.learner import Learner
 from atoll.node.training.options import DeviceOptions
 from atoll.node.training.probes import Probes
 from atoll.protocol.audit.collection import COMPARED, draw_places, halved
-from atoll.protocol.audit.findings import GENERAL, SPECIFIC
-from atoll.protocol.audit.spot_check import MAX_MEMBERS
+from atoll.protocol.audit.look import Look
+from atoll.protocol.audit.spot_check import ROWS
 from atoll.protocol.base.vectors import Floats
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.layout import ChunkLayout
@@ -49,8 +50,6 @@ from atoll.protocol.diloco.layout import ChunkLayout
 TOKENS_PER_WEIGHT = 0.173
 """A member's round of that plan has 165 × 150 × 1,024 tokens, and the model has 146M hidden weights."""
 COMPARED_SHARE = COMPARED / 146e6
-DRAWS = 5
-"""The checks that share the rows. Each draws its own matrices."""
 STEPS = 150
 WORDS = 2048
 WARM_STEPS = 300
@@ -100,12 +99,12 @@ def train_round(model: ModelConfig, samples: ArraySamples) -> dict[str, NDArray[
     return {"start": start, "update": encoded(start - weights, np.random.default_rng(0)), "claimed": claimed}
 
 
-def new_check(spec: ModelSpec, weights: NDArray[np.float16], values: int, random: np.random.Generator) -> Probes:
+def new_look(spec: ModelSpec, weights: NDArray[np.float16], values: int, random: np.random.Generator) -> Probes:
     places = draw_places(matrices_of(spec), ChunkLayout(spec.parameters, 1 << 20), values, random)
-    return Probes(HeldModel(spec, torch.device("cpu")), weights, places, random)
+    return Probes(HeldModel(spec, torch.device("cpu")), weights, places, int(random.integers(2)), random)
 
 
-def strength(model: ModelConfig, rows: int, kept: Path | None) -> None:
+def strength(model: ModelConfig, looks: int, kept: Path | None) -> None:
     words = read_words()
     samples = ArraySamples(words, words[:0], model.context, 0)
     trained = dict(np.load(kept)) if kept and kept.exists() else train_round(model, samples)
@@ -116,23 +115,21 @@ def strength(model: ModelConfig, rows: int, kept: Path | None) -> None:
     hidden = sum(place.stop - place.start for place in matrices_of(spec))
     start = halved(trained["start"])
     random = np.random.default_rng(0)
-    each = max(rows // DRAWS, 2)
+    whitening = WHITENING_ROWS // 2
     for share in 1.0, COMPARED_SHARE:
-        z, products = [], []
-        for draw in range(DRAWS):
-            first = int(claimed[-1]) + 1 + draw * (each + WHITENING_ROWS)
-            probes = new_check(spec, start, round(share * hidden), np.random.default_rng(first + each))
-            for unit in range(first + each, first + each + WHITENING_ROWS):
+        found = []
+        for number in range(looks):
+            rows = random.choice(claimed, ROWS, replace=False)
+            controls = int(claimed[-1]) + 1 + number * ROWS + np.arange(ROWS)
+            probes = new_look(spec, start, round(share * hidden), random)
+            for unit in *rows[:whitening], *controls[:whitening]:
                 probes.learn(samples.batch(np.array([unit])))
-            probes.whiten([trained["update"].__getitem__])
-            for unit in *random.choice(claimed, each, replace=False), *range(first, first + each):
-                probes.probe(samples.batch(np.array([unit])))
-            own, controls = np.split(probes.scores()[0], 2)
-            low, median, high = np.quantile(controls[:, SPECIFIC], [0.16, 0.5, 0.84])
-            z += list((own[:, SPECIFIC] - median) / (high - low) * 2)
-            products += list(own[:, GENERAL])
-        missed = f"{np.mean(np.array(z) <= 0):.0%} and {np.mean(np.array(products) <= 0):.0%}"
-        print(f"{share:.0%} of the values, {len(claimed):,} rows: median z {np.median(z):.1f}; missed {missed}")
+            probes.whiten(trained["update"].__getitem__)
+            for unit in *rows[whitening:], *controls[whitening:]:
+                probes.probe(samples.batch(np.array([unit])), is_claimed=unit in rows)
+            found.append(Look.of(probes.result(), len(claimed)))
+        results = "; ".join(f"{look.z:.1f} of {look.predicted:.1f}, {look.alignment:.0f}" for look in found)
+        print(f"{share:.0%} of the values, {len(claimed):,} rows: z of the predicted, and alignment: {results}")
 
 
 def timing(model: ModelConfig, rows: int) -> None:
@@ -140,7 +137,7 @@ def timing(model: ModelConfig, rows: int) -> None:
     tokens = np.random.default_rng(0).integers(model.vocab, size=1 << 20)
     samples = ArraySamples(tokens, tokens[:0], model.context, 0)
     weights = halved(spec.initial())
-    probes = new_check(spec, weights, COMPARED, np.random.default_rng(0))
+    probes = new_look(spec, weights, COMPARED, np.random.default_rng(0))
 
     def seconds_of(work: Callable[[Any], None], argument: Any) -> float:
         began = time.process_time()
@@ -148,10 +145,11 @@ def timing(model: ModelConfig, rows: int) -> None:
         return time.process_time() - began
 
     first, second = (seconds_of(probes.learn, samples.batch(np.array([unit]))) for unit in range(2))
-    whitening = seconds_of(probes.whiten, [lambda place: weights[place].astype(np.float32)] * MAX_MEMBERS)
-    each = fmean(seconds_of(probes.probe, samples.batch(np.array([unit]))) for unit in range(rows))
+    whitening = seconds_of(probes.whiten, lambda place: weights[place].astype(np.float32))
+    probe = partial(probes.probe, is_claimed=True)
+    each = fmean(seconds_of(probe, samples.batch(np.array([unit]))) for unit in range(rows))
     further = max(first - second, 0) + WHITENING_ROWS * max(second - each, 0) + whitening
-    print(f"{each:.1f} CPU seconds for a row, and {further:.0f} more for a check")
+    print(f"{each:.1f} CPU seconds for a row, and {further:.0f} more for a look")
 
 
 def main() -> None:
@@ -159,15 +157,16 @@ def main() -> None:
     parser.add_argument("part", choices=["strength", "time"])
     parser.add_argument("--preset", default="tiny")
     parser.add_argument("--layers", type=int, help="fewer layers than the preset has")
-    parser.add_argument("--rows", type=int, help="the rows to probe")
+    parser.add_argument("--rows", type=int, default=2, help="the rows to time")
+    parser.add_argument("--looks", type=int, default=4, help="the looks of each kind in `strength`")
     parser.add_argument("--keep", type=Path, help="an .npz file for the trained round, which is used if it exists")
     args = parser.parse_args()
     torch.set_num_threads(1)
     table = {"preset": args.preset} | ({"layers": args.layers} if args.layers else {})
     if args.part == "strength":
-        strength(ModelConfig.from_table(table | {"vocab": WORDS}), args.rows or 150, args.keep)
+        strength(ModelConfig.from_table(table | {"vocab": WORDS}), args.looks, args.keep)
     else:
-        timing(ModelConfig.from_table(table | {"vocab": 49_152}), args.rows or 2)
+        timing(ModelConfig.from_table(table | {"vocab": 49_152}), args.rows)
 
 
 if __name__ == "__main__":

@@ -1,14 +1,14 @@
 """Measures how many seats one attacker holds in a run with ``--admit earned``, in the simulated swarm.
 
-The run is that of :mod:`bench.audits`, with three invited nodes and nine volunteers that all ask for a seat at once::
+The model has 30,000 parameters. The run has three invited nodes and nine volunteers that all ask at once::
 
     python -m bench.seats --seed 1 --json seats.json
 
 The attacker has the compute of one volunteer, and each of its identities has a network of its own, so that no penalty
 slows it down. With a patience of 0, all identities send noise, and they hold every second place in line. With 1 or 3,
 one identity trains until it has passed so many audits and then sends noise, and the next one asks for a seat. They
-should hold at most a quarter of the seats on average and never half, and the loss should end within 3 % of that
-without an attacker. Without one, all nine volunteers should train within 30 rounds.
+should hold at most a fifth of the seats on average and never half, and the loss should end within 3 % of that
+without an attacker. Without one, all nine volunteers should train within 40 rounds.
 
 In the open run, which has the same audits, the impatient attacker keeps :data:`AT_ONCE` identities in the run.
 """

@@ -1,9 +1,9 @@
 """Calculates how many rounds a verdict takes in a planned run, from the measured time of a probe.
 
-The auditor's own rules choose the commits and the rows, and weigh the counts. Only the counts are drawn by chance. Take
-the seconds from ``python -m bench.probes time``, and the miss rates from ``python -m bench.probes strength``::
+The auditor's own rules choose the commits and the members, and weigh the looks. Only their results are drawn by chance.
+Take the seconds from ``python -m bench.probes time``, and the z from ``python -m bench.probes strength``::
 
-    python -m bench.verdicts --row 14.4 --check 47 --missed 0.11 0.03 -- --preset 150m --nodes 12 --days 14
+    python -m bench.verdicts --row 14.4 --look 47 --z 4 -- --preset 150m --nodes 12 --days 14
 
 All members have passed long ago. Then one joins, or one begins to send noise, at a random moment between two commits.
 """
@@ -14,23 +14,25 @@ import argparse
 import json
 import subprocess
 import sys
+from collections import defaultdict
 from dataclasses import dataclass, field
 from itertools import count
 
 import numpy as np
 
-from atoll.node.runtime.auditing.model_prober import WHITENING_ROWS
 from atoll.protocol.audit.allowance import Allowance
+from atoll.protocol.audit.auditor import HANDOVER
 from atoll.protocol.audit.collection import COMPARED
-from atoll.protocol.audit.findings import CHANCE, NAMED_AT, SPECIFIC, TESTS, Count, Findings, honest_rate_of
-from atoll.protocol.audit.judge import Examined, weigh
-from atoll.protocol.audit.spot_check import CONTROLS, rows_for
-from atoll.protocol.wire.messages import Span
+from atoll.protocol.audit.findings import NAMED_AT, Findings, weigh
+from atoll.protocol.audit.look import Look
+from atoll.protocol.audit.records import PASSES_FOR_TRUST
+from atoll.protocol.audit.spot_check import Candidate, rows_for, rows_of_look
 
 CORES = 2
 SETTLED = 30
 """The rounds before the change."""
 GIVE_UP = 200
+HONEST_ALIGNMENT = 10.0
 
 
 @dataclass(frozen=True)
@@ -42,19 +44,21 @@ class Run:
     rows: int
     """Those of a member's round."""
     row_time: float
-    check_time: float
-    missed: tuple[float, float]
+    look_time: float
+    z: float
+    """That of honest work."""
 
 
 @dataclass
 class Audits:
-    """One auditor, who watches member 0 join or stop training."""
+    """One auditor, who watches the member "0" join or stop training."""
 
     run: Run
     random: np.random.Generator
     is_newcomer: bool
     allowance: Allowance = field(default_factory=Allowance)
-    findings: dict[int, Findings] = field(default_factory=dict)
+    findings: defaultdict[str, Findings] = field(default_factory=lambda: defaultdict(lambda: Findings(0)))
+    passes: int = 0
 
     def rounds_to_verdict(self) -> float:
         run = self.run
@@ -64,56 +68,53 @@ class Audits:
         collected: float | None = None
         for commit in count(1):
             now = commit * interval
-            if collected is not None and idle_at < now:
+            is_urgent = now > changes_at and (self.is_newcomer or self.findings["0"].suspicion > 0)
+            is_chosen = self.random.random() < self.allowance.chance(
+                interval, run.members * run.rows, is_urgent=is_urgent
+            )
+            # The coin for this commit drops the waiting evidence, unless the checker has taken that in time.
+            taken_until = now - (1 - HANDOVER) * interval if is_chosen else now
+            if collected is not None and idle_at < taken_until:
                 idle_at, is_over = self._check(collected, max(idle_at, collected), changes_at)
                 collected = None
                 if is_over or now > SETTLED + GIVE_UP:
                     break
-            watched = self.findings.get(0, Findings(0))
-            is_urgent = now > changes_at and (self.is_newcomer or watched.is_doubted)
-            if self.random.random() < self.allowance.chance(interval, run.members * run.rows, is_urgent=is_urgent):
+            if is_chosen:
                 collected = now
         return idle_at - changes_at
 
     def _check(self, commit_at: float, begins_at: float, changes_at: float) -> tuple[float, bool]:
-        """Check a commit, and return when that ends, and whether member 0 has its verdict."""
+        """Check a commit, and return when that ends, and whether the watched member has its verdict."""
         run = self.run
         changed = min(max(commit_at - changes_at, 0.0), 1.0)  # The share of the round in the commit.
         has_joined = changed >= 1 / run.fragments
-        members = range(int(self.is_newcomer and not has_joined), run.members)
-        claims = {number: [Span(0, run.rows)] for number in members}
-        findings = {number: self.findings.setdefault(number, Findings(0)) for number in members}
-        newcomers = {0} if self.is_newcomer else set()
-        rows = rows_for(claims, findings, newcomers, self.allowance.probes_in(1.0), self.random)
-        most = max(rows.values())
-        probes = max(sum(rows.values()), most + max(most, CONTROLS))
-        duration = probes * run.row_time + run.check_time
+        members = {str(n): self.findings[str(n)] for n in range(int(self.is_newcomer and not has_joined), run.members)}
+        rows = rows_of_look(run.rows, COMPARED)
+        candidates = {
+            int(peer): Candidate(rows, float(peer == "0" and self.is_newcomer) + known.suspicion, 1 + known.waited)
+            for peer, known in members.items()
+        }
+        chosen = rows_for(candidates, self.allowance.probes_in(1.0), self.random)
+        probes = 2 * sum(chosen.values())
+        duration = probes * run.row_time + len(chosen) * run.look_time
         self.allowance.note_check(duration, probes)
 
-        scored = 1 - WHITENING_ROWS / probes
-        examined = {}
-        for number, wanted in rows.items():
-            idle = changed if number == 0 and not self.is_newcomer else 0.0
-            counts = self._counts(round(wanted * scored), idle)
-            findings[number].note_counts(counts, run.rows / COMPARED)
-            examined[number] = Examined("", counts, findings[number].load, run.rows, round(commit_at * run.rows))
-        outcomes = {}
-        for number, member in examined.items():
-            rates = [honest_rate_of(findings[number], test, [findings[n] for n in rows]) for test in TESTS]
-            outcomes[number], _ = weigh(findings[number], member, 0, rates, SPECIFIC)
-        is_over = outcomes.get(0) == "passed" if self.is_newcomer else findings[0].suspicion >= NAMED_AT
+        looks = {str(n): self._look(rows, 1 - changed if n == 0 and not self.is_newcomer else 1.0) for n in chosen}
+        verdicts = weigh(members, looks, 0, 0)
+        self.passes += "0" in verdicts and verdicts["0"].outcome == "passed"
+        is_over = self.passes >= PASSES_FOR_TRUST if self.is_newcomer else self.findings["0"].suspicion >= NAMED_AT
         return begins_at + duration, is_over
 
-    def _counts(self, rows: int, idle: float) -> tuple[Count, Count]:
-        specific, general = (self.random.binomial(rows, rate + idle * (CHANCE - rate)) for rate in self.run.missed)
-        return Count(int(specific), rows), Count(int(general), rows)
+    def _look(self, rows: int, share: float) -> Look:
+        z, alignment = self.random.normal([share * self.run.z, share * HONEST_ALIGNMENT])
+        return Look(rows, z, self.run.z, alignment, is_aligned_if_honest=True)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--row", type=float, required=True, help="the CPU seconds of a row")
-    parser.add_argument("--check", type=float, required=True, help="the further CPU seconds of a check")
-    parser.add_argument("--missed", type=float, nargs=2, default=[0.15, 0.05], help="honest rows that each test misses")
+    parser.add_argument("--look", type=float, required=True, help="the further CPU seconds of a look")
+    parser.add_argument("--z", type=float, default=4.0, help="the result of the specific test for honest work")
     parser.add_argument("--trials", type=int, default=200)
     parser.add_argument("plan", nargs="+", help="the options of `atoll plan`")
     args = parser.parse_args()
@@ -121,14 +122,14 @@ def main() -> None:
     settings = plan["settings"]
     seconds = plan["seconds_to_finish"] / plan["rounds"]
     rows = settings["batch"] * settings["inner_steps"]
-    times = args.row / CORES / seconds, args.check / CORES / seconds
-    run = Run(settings["nodes"], settings["fragments"], rows, *times, tuple(args.missed))
+    times = args.row / CORES / seconds, args.look / CORES / seconds
+    run = Run(settings["nodes"], settings["fragments"], rows, *times, args.z)
     print(f"{run.members} members with {rows:,} rows in a round of {seconds / 60:.0f} minutes")
     random = np.random.default_rng(0)
-    for name, is_newcomer in ("a newcomer passes", True), ("a member that stops training is named", False):
+    for name, is_newcomer in ("a newcomer is trusted", True), ("a member that stops training is named", False):
         rounds = [Audits(run, random, is_newcomer).rounds_to_verdict() for _ in range(args.trials)]
-        median, late = np.quantile(rounds, [0.5, 0.9])
-        print(f"{name} after {median:.1f} rounds, and within {late:.1f} in nine of ten trials")
+        median, late = np.quantile(rounds, [0.5, 0.9]) * seconds / 3600
+        print(f"{name} after {median:.1f} hours, and within {late:.1f} in nine of ten trials")
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ from atoll.node.sizing.audit import CheckSize
 from atoll.node.sizing.device import RUNTIME
 from atoll.protocol.audit.allowance import Allowance
 from atoll.protocol.audit.records import PASSES_FOR_TRUST
-from atoll.protocol.audit.spot_check import MAX_MEMBERS, ROWS
+from atoll.protocol.audit.spot_check import MAX_MEMBERS, rows_of_look
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.units import human_bytes
 
@@ -216,12 +216,12 @@ def _cost(found: Prediction, auditor: Observer, *, is_on_server: bool) -> AuditC
     speed = auditor.operations_per_second(size)
     probe_seconds = size.operations(job.fill * job.shape.context) / speed + SECONDS_PER_VALUE * size.values
 
-    look_seconds = 2 * ROWS * probe_seconds
-    looks = min(max(int(found.cycle / look_seconds), 2), found.members, MAX_MEMBERS)
-    probes = looks * 2 * ROWS
+    rows = job.tokens / job.shape.context / found.actual_rounds
+    look_probes = 2 * rows_of_look(rows / found.members, size.values)
+    looks = min(max(int(found.cycle / (look_probes * probe_seconds)), 2), found.members, MAX_MEMBERS)
+    probes = looks * look_probes
     remote = 1 - found.round.helped if is_on_server else 1.0
     allowance = Allowance(probes * probe_seconds, probes, remote * size.values * fragments / job.shape.trained)
-    rows = job.tokens / job.shape.context / found.actual_rounds
     every = 1 / fragments / allowance.chance(found.cycle / fragments, rows / fragments, is_urgent=False)
     # Its first round has to end, and on average half of another check.
     newcomer_seconds = found.cycle + allowance.seconds + allowance.seconds / 2 / max(every, 1)

@@ -30,12 +30,15 @@ from .keeper import AuditKeeper
 from .prober import Prober
 from .records import Cause
 from .samples import SampleBook
-from .spot_check import rows_for, spot_check
+from .spot_check import rows_for, rows_of_look, spot_check
 
 REPORT_EVERY = 300.0
 """The most seconds between two reports of the auditor's activity."""
 RETRY = (30.0, 1800.0)
 """The shortest and the longest pause, in seconds, after an audit has ended with an error."""
+HANDOVER = 0.6
+"""The share of the time between two commits for which evidence waits for a busy checker. Without that, a check that
+takes a little longer than a round would be followed by nearly a round of idling."""
 
 Credited = Callable[[Manifest, Body], Awaitable[Mapping[str, int]]]
 """Returns the tokens of each contributor to a chain's commit and its ancestors."""
@@ -193,8 +196,14 @@ class Auditor:
         self._allowance.note_fetch(collector.fetched, is_urgent=is_urgent)
         self._collected = audited, collector.sent
         self._changed.pulse()
-        await asyncio.sleep(0)  # An idle checker takes it, before the next coin can drop it.
         await self._judge.note_delivery(collector.delivery)
+        await self._hand_over(audited.seen_at + HANDOVER * self._interval)
+
+    async def _hand_over(self, deadline: float) -> None:
+        """Give the checker time to take the evidence, before the next coin can drop it."""
+        await asyncio.sleep(0)
+        while self._collected is not None and (left := deadline - self._transport.now()) > 0:
+            await self._changed.wait(left)
 
     def _is_urgent(self, manifest: Manifest) -> bool:
         last = self._last
@@ -213,6 +222,7 @@ class Auditor:
             return
         audited, sent = self._collected
         self._collected = None
+        self._changed.pulse()
         body = audited.body
         peers = body.seal.peers
         claims = {
@@ -224,7 +234,10 @@ class Auditor:
             return
         began = self._transport.now()
         credited = await self._credited(manifest, body)
-        candidates = {n: self._judge.candidate(peers[n], manifest, units_in(spans)) for n, spans in claims.items()}
+        candidates = {
+            number: self._judge.candidate(peers[number], manifest, rows_of_look(units_in(spans), sent.known(number)))
+            for number, spans in claims.items()
+        }
         budget = self._allowance.probes_in(self._interval * manifest.round.fragments)
         rows = rows_for(candidates, budget, self._random)
         halves = {n: self._judge.choose_half(peers[n], manifest, int(self._random.integers(2))) for n in rows}

@@ -42,7 +42,7 @@ class Findings(msgspec.Struct):
     waited: int = 0
     """The checks since its last look."""
     half: int = 0
-    """The half of its rows' predictions that the last look has covered."""
+    """The half of its rows' predictions that the next look covers."""
     reached: float = 0.0
     predicted: float = 0.0
     """This and ``reached`` are fading sums of z."""
@@ -90,6 +90,8 @@ class Findings(msgspec.Struct):
             self.shares = []
             self.unpassed = 0
             self.unfound = 0
+            if not self.suspicion:  # A suspected member may be leaving out just this half.
+                self.half = 1 - self.half
             return Verdict("passed", standard)
         self.unpassed += 1
         share = share_found(look, standard)

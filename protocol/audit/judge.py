@@ -14,7 +14,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import encode
 
 from .collection import Delivery
-from .findings import NAMED_AT, Findings, Verdict, share_found, weigh
+from .findings import DOUBTED_AT, NAMED_AT, Findings, Verdict, share_found, weigh
 from .keeper import AuditKeeper
 from .look import Look
 from .old_findings import OldFindings
@@ -97,7 +97,7 @@ class Judge:
         """Return how badly a member needs a look, or 0 if a routine one will do.
 
         Doubted members come first, and then those that nobody has seen. Of the other newcomers, the one that is nearest
-        to its trust goes first, because that makes room for the next.
+        to its trust goes first, because that makes room for the next. A slight suspicion comes last.
         """
         record = self._record_of(peer)
         findings = self.findings_of(peer, manifest)
@@ -106,19 +106,19 @@ class Judge:
         if findings.is_doubted:
             return PASSES_FOR_TRUST + 1 + findings.suspicion
         needed = PASSES_FOR_TRUST if self._is_on_trial(peer, manifest) else 1
-        if record.passed >= needed or findings.unpassed >= NEW_LOOKS:
-            return 0.0
-        return 1 + (record.passed if findings.looks else PASSES_FOR_TRUST)
+        if record.passed < needed and findings.unpassed < NEW_LOOKS:
+            return 1 + (record.passed if findings.looks else PASSES_FOR_TRUST)
+        return findings.suspicion / DOUBTED_AT
 
-    def candidate(self, peer: str, manifest: Manifest, claimed_rows: int) -> Candidate:
+    def candidate(self, peer: str, manifest: Manifest, rows: int) -> Candidate:
         passed = min(self._record_of(peer).passed, VETERAN)
         overdue = (1 + self.findings_of(peer, manifest).waited) / (1 + passed)
-        return Candidate(claimed_rows, self.urgency(peer, manifest), overdue)
+        return Candidate(rows, self.urgency(peer, manifest), overdue)
 
     def choose_half(self, peer: str, manifest: Manifest, coin: int) -> int:
-        """Return which half of a member's rows to look for. A doubted member may be leaving out just that one."""
+        """Return which half of a member's rows to look for. It is secret at first, and changes with each clean pass."""
         findings = self.findings_of(peer, manifest)
-        if not findings.is_doubted:
+        if not findings.looks:
             findings.half = coin
         return findings.half
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from statistics import median_low
 from typing import NamedTuple
 
 import numpy as np
@@ -18,8 +17,10 @@ from .prober import Drawn, Prober
 
 ROWS = 40
 """The rows of a look. It has as many controls."""
+USUAL_LOAD = 0.002
+"""The claimed rows for each compared value up to which those are enough. A member of a run of ``150m`` has 0.0007."""
 LARGE_CLAIM = 4
-"""A member that claims more than the median does gets up to this multiple of them, since each of its rows says less."""
+"""A larger claim gets up to this multiple of the rows, because each of them says less."""
 FEW_ROUNDS = 8
 """If an epoch has fewer rounds, members train on the same rows too often for the specific test."""
 MAX_MEMBERS = 12
@@ -34,11 +35,19 @@ Claims = Mapping[int, Sequence[Span]]
 class Candidate(NamedTuple):
     """A member that a check can look at."""
 
-    claimed_rows: int
+    rows: int
+    """Those that a look at it needs."""
     urgency: float
     """Above 0 for a member that waits for a verdict."""
     overdue: float
     """How much it is due for a routine look."""
+
+
+def rows_of_look(claimed_rows: float, compared_values: int) -> int:
+    """Return how many rows to draw of a claim, and as many controls."""
+    load = claimed_rows / max(compared_values, 1)
+    useful = min(ROWS * min(load / USUAL_LOAD, LARGE_CLAIM), claimed_rows)
+    return max(round(useful), ROWS)
 
 
 def rows_for(candidates: Mapping[int, Candidate], budget: int, random: np.random.Generator) -> dict[int, int]:
@@ -47,7 +56,6 @@ def rows_for(candidates: Mapping[int, Candidate], budget: int, random: np.random
     The urgent members come first. At least one routine look follows, so that nobody is safe while others are watched,
     and so that they have a witness.
     """
-    usual = median_low(candidate.claimed_rows for candidate in candidates.values())
     luck = {number: random.uniform(0.5, 1.5) for number in candidates}
     urgent = [number for number, candidate in candidates.items() if candidate.urgency > 0]
     urgent.sort(key=lambda number: (-candidates[number].urgency, luck[number]))
@@ -60,7 +68,7 @@ def rows_for(candidates: Mapping[int, Candidate], budget: int, random: np.random
     def take(members: Sequence[int], fewest: int, kept_free: int) -> None:
         """Add members until there are at least ``fewest``, and the budget has room for only ``kept_free`` looks."""
         for number in members:
-            wanted = round(ROWS * min(max(candidates[number].claimed_rows / usual, 1), LARGE_CLAIM))
+            wanted = candidates[number].rows
             has_room = 2 * (sum(rows.values()) + wanted + kept_free * ROWS) <= budget
             if len(rows) >= fewest and not (has_room and len(rows) < MAX_MEMBERS - kept_free):
                 return

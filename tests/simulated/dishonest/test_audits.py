@@ -6,17 +6,18 @@ import asyncio
 
 import pytest
 
-from atoll.protocol.audit import allowance, auditor, keeper
+from atoll.protocol.audit import allowance, auditor, judge, keeper
 from atoll.protocol.audit.book import AuditBook
-from atoll.protocol.audit.records import ShortRecord, TrackRecord
-from atoll.protocol.audit.spot_check import PROBES
+from atoll.protocol.audit.records import FailedAudit, ShortRecord, TrackRecord
+from atoll.protocol.audit.spot_check import ROWS
 from atoll.protocol.averaging.evidence import Shelf
 from atoll.protocol.engine.training.island_control import IslandControl
-from atoll.protocol.wire.messages import Span, Trained
+from atoll.protocol.wire.messages import Span, Trained, encode
 from tests.support.patching import override
 
 from ..arithmetic import ArithmeticToy
 from ..audited import CONDUCTS, AuditedSwarm, audited, peer_id
+from ..earned import EarnedSwarm, earned
 from ..learning import Toy
 
 pytestmark = pytest.mark.slow
@@ -153,8 +154,20 @@ def test_the_evidence_survives_restarts_of_the_auditor(eager):
     play(swarm, main())
 
 
-def test_a_cheat_that_leaves_before_it_is_named_loses_its_credit_and_old_peers_still_get_records(monkeypatch):
-    swarm = swarm_of({"p0": "noise"})
+def earned_swarm(conducts, strangers=()):
+    toy = ArithmeticToy(rules={"allowance": 1})
+    options = {"steps": dict.fromkeys(MEMBERS, STEP), "probe_time": STEP / 20, "checked_means": 5}
+    swarm = EarnedSwarm(earned(toy.manifest), toy=toy, conducts=conducts, **options)
+    for number, name in enumerate([*MEMBERS, "auditor"]):
+        if name in strangers:
+            swarm.add_stranger(name, f"10.0.{number}.1")
+        else:
+            swarm.add(name, trains=name != "auditor")
+    return swarm
+
+
+def test_an_invited_member_only_loses_credit_until_its_work_is_found_again(eager, monkeypatch):
+    swarm = earned_swarm({"p0": "noise", "p3": "noise"}, strangers=["p3"])
 
     def served(protocol):
         monkeypatch.setattr(keeper, "PROTOCOL", protocol)
@@ -163,15 +176,68 @@ def test_a_cheat_that_leaves_before_it_is_named_loses_its_credit_and_old_peers_s
         return member.refresh()
 
     async def main():
-        await swarm.until(lambda: isinstance(swarm.records().get("p0"), ShortRecord), 600)
-        swarm.crash("p0")
-        await rounds(swarm, 6)
-        assert swarm.keepers["p1"].records()[peer_id("p0")] == swarm.records()["p0"]
-        await served(keeper.OLD_PROTOCOL)
+        await swarm.until(lambda: isinstance(swarm.records().get("p0"), ShortRecord) and "p3" in swarm.removals, 600)
+        await rounds(swarm, 4)
+        assert (swarm.failing(), members_now(swarm)) == ({"p3"}, {"p0", "p1", "p2"})
+        assert credit_of(swarm, "p0") < 0.1
+
+        await served(keeper.OLD_PROTOCOL)  # atoll 0.9.0 cannot read the share, and still gets the other records.
         assert set(swarm.keepers["p1"].records()) == set(map(peer_id, MEMBERS[1:]))
 
+        override(swarm.life("p0").island, "_is_honest", lambda: True)
+        await swarm.until(lambda: swarm.records()["p0"].passed, 600)
+        assert credit_of(swarm, "p0") == 1
+
     play(swarm, main())
-    assert credit_of(swarm, "p0") < 0.25
+
+
+def test_trust_expires_without_a_penalty_when_only_others_are_found(eager):
+    swarm = earned_swarm({}, strangers=["p3"])
+    match = swarm.prober.match
+
+    async def nothing_found(weights, places, update, *arguments):
+        found = await match(weights, places, update, *arguments)
+        is_hidden = swarm.commits[swarm.best.id].body.seal.peers[update.args[0]] == peer_id("p3")
+        return found._replace(alignments=(0.0, 0.0), distinctness=0.0) if is_hidden else found
+
+    async def main():
+        await swarm.until(lambda: swarm.records().get("p3", TrackRecord("")).is_trusted, 600)
+        assert swarm.verdicts("p3")[:3] == ["passed"] * 3
+        override(swarm.prober, "match", nothing_found)
+        await swarm.until(lambda: not swarm.records()["p3"].passed, 600)
+        assert swarm.verdicts("p3").count("skipped") == judge.NEW_LOOKS
+        assert (credit_of(swarm, "p3"), "p3" in members_now(swarm)) == (1, True)
+        override(swarm.prober, "match", match)
+        await swarm.until(lambda: swarm.records()["p3"].is_trusted, 600)
+
+    play(swarm, main())
+
+
+@pytest.mark.parametrize("test", [0, 1], ids=["specific", "general"])
+def test_an_updated_auditor_withdraws_what_only_the_old_specific_test_has_found(test):
+    swarm = swarm_of()
+    clean, flagged, short = [0.0] * 6 + [[0, 0]], [22.0] + [0.0] * 5 + [[0, 0]], [4.0, 0, 0, 900.0, 0, 1.0, [0, 0]]
+    failure = FailedAudit(0, 1, "replay", 0.0, 1.0)
+
+    def old_findings(tally):
+        return [0, 900, [clean, tally] if test else [tally, clean], 1.0, 3, 0.0, 0.0, [failure]]
+
+    async def main():
+        await rounds(swarm, 2)
+        auditing = swarm.keepers["auditor"]
+        records = [TrackRecord(peer_id("gone"), failed=(failure,)), ShortRecord(peer_id("away"), share=0.0)]
+        await swarm.network.hosts["auditor"].run(lambda transport: auditing.publish(records))
+        stored = encode({peer_id("gone"): old_findings(flagged), peer_id("away"): old_findings(short)})
+        await swarm.until(lambda: peer_id("gone") in swarm.keepers["p1"].records(), 600)
+        swarm.crash("auditor")
+        auditing._disks.open("audits").write(judge.FILE, [stored])
+        swarm.hosts["auditor"].restart()
+        swarm.start("auditor", trains=False)
+        await rounds(swarm, 10)
+
+    play(swarm, main())
+    known = swarm.keepers["p1"].records()
+    assert [known[peer_id(name)].has_lost_credit for name in ("gone", "away")] == [bool(test)] * 2
 
 
 def test_withheld_evidence_costs_its_reducer_the_partition_for_a_while_and_no_member_anything(eager):
@@ -244,7 +310,7 @@ def test_audits_keep_to_their_share_and_leave_the_rounds_as_they_are():
     plain.crash("auditor")
     for swarm in audited_run, plain:
         play(swarm, swarm.until(lambda: False, 600))
-    first_passes = 3 * PROBES[0]
+    first_passes = 2 * 3 * 2 * ROWS
     assert first_passes / 3 < audited_run.prober.units < first_passes + 2 * allowance.TOKEN_SHARE * 30 * 4 * 80
     assert audited_run.commit_times()[-1] <= 1.02 * plain.commit_times()[-1]
 

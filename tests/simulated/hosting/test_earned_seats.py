@@ -18,7 +18,7 @@ from atoll.bootstrap.sharing import FirstData
 from atoll.monitoring.service import Watch
 from atoll.protocol.audit.gate import Attendance, Gate
 from atoll.protocol.audit.judge import Judge
-from atoll.protocol.audit.records import Activity, FailedAudit, TrackRecord
+from atoll.protocol.audit.records import PASSES_FOR_TRUST, Activity, FailedAudit, TrackRecord
 from atoll.protocol.base.disk import MemoryDisk
 from atoll.protocol.base.errors import ManifestError, Removed, RunOver, TicketRefused, UsageError
 from atoll.protocol.base.event_log import EventLog
@@ -133,10 +133,10 @@ class Run:
         self.inside.discard(name)
         self.network.hosts[name].crash()
 
-    async def judge(self, name, *, passes):
+    async def judge(self, name, *, passes, passed=PASSES_FOR_TRUST):
         peer = signer_of(name).peer_id
         before = self.keepers["auditor"].records().get(peer, TrackRecord(peer))
-        record = replace(before, passed=1) if passes else replace(before, failed=(FailedAudit(0, 1, "replay"),))
+        record = replace(before, passed=passed) if passes else replace(before, failed=(FailedAudit(0, 1, "replay"),))
         await self.network.hosts["auditor"].run(lambda transport: self.keepers["auditor"].publish([record]))
         if not passes:
             self.crash(name)
@@ -200,6 +200,21 @@ def test_a_stranger_gets_a_seat_from_a_server_that_has_started_all_its_duties(tm
     assert run.strangers == {"a", "b"}
     assert run.places["c"]["reason"] == Wait.NO_AUDITOR.value
     assert RunAddress.parse(capsys.readouterr().out.strip()).peer_ids == (BOOTSTRAP.peer_id,)
+
+
+@in_a_run()
+async def test_a_newcomer_needs_three_passes_and_one_whose_trust_has_expired_stays_without_a_penalty(run):
+    await line_up(run, "a", "b", "c", origins=["10.0.0.1", "10.0.1.1", "10.0.0.2"])
+    await run.judge("a", passes=True, passed=2)
+    assert run.strangers == {"a"}
+    await run.judge("a", passes=True, passed=3)
+    assert run.strangers == {"a", "b"}
+    await run.judge("a", passes=True, passed=0)
+    await run.judge("b", passes=True)
+    assert run.strangers == {"a", "b"}
+    assert run.places["c"]["reason"] == Wait.QUARTER.value
+    await run.judge("a", passes=True)
+    assert run.strangers == {"a", "b", "c"}
 
 
 @in_a_run()

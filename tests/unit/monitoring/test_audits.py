@@ -11,7 +11,7 @@ from atoll.monitoring.audits import audits_of
 from atoll.monitoring.metrics import RunCollector
 from atoll.monitoring.view.sentences import describe_audits
 from atoll.protocol.audit.book import AuditBook
-from atoll.protocol.audit.records import Activity, TrackRecord
+from atoll.protocol.audit.records import Activity, ShortRecord, TrackRecord
 from atoll.protocol.membership.newcomers import Seats
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.identity import Ed25519Signer
@@ -113,6 +113,15 @@ def test_a_member_that_is_only_named_stays_an_alert_until_it_is_banned(run):
     assert "removed" not in alert["text"]
     run.info = replace(run.info, banned=(CHEAT,))
     assert run.go(10 * MINUTE, audits=naming) == ["No failed audit needs you now"]
+
+
+def test_an_invited_member_that_has_lost_credit_is_an_alert_with_the_evidence_and_the_ban(run):
+    finding = alive(run, ShortRecord(CHEAT, passed=2, checked_step=7, share=0.25))
+    assert len(run.go(HOUR, audits=finding)) == 1
+    (alert,) = run.board.view()["alerts"]
+    assert "since its last pass at outer step 7. They have found about 25% of the work" in alert["text"]
+    assert alert["command"].splitlines()[0] == f"atoll run ban ADDRESS --key owner.key {CHEAT}"
+    assert "removed" not in alert["text"]
 
 
 def test_many_removals_give_few_short_messages_and_the_alert_ends(run):

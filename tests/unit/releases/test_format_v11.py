@@ -19,7 +19,9 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.monitor.events import read_events
 from atoll.node.organiser.drafts.given import Tables
 from atoll.protocol.audit.book import AuditBook
+from atoll.protocol.audit.findings import NAMED_AT
 from atoll.protocol.audit.judge import Judge
+from atoll.protocol.audit.old_findings import OLD_NAMED_AT
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.watch.credits import read_credits
 from atoll.protocol.wire.succession import read_succession
@@ -118,11 +120,14 @@ def test_a_short_record_is_read_whole_and_still_lowers_the_credit(folder):
     assert cheat.credited(1000) == round(1000 * EXPECTED["records"][folder][cheat.peer]["share"]) < 667
 
 
-def test_an_auditor_remembers_all_its_evidence():
+def test_an_auditor_keeps_the_evidence_of_the_general_test():
     """Findings that are not understood count as none, and a cheat would start anew."""
     evidence = remembered_evidence()
-    assert is_part(EXPECTED["findings"], {peer: by_field(findings) for peer, findings in evidence.items()})
-    assert evidence[EXPECTED["cheat"]].is_short
+    for peer, stored in EXPECTED["findings"].items():
+        found = by_field(evidence[peer])
+        assert found["general"] == pytest.approx(stored["tallies"][1]["suspicion"] * NAMED_AT / OLD_NAMED_AT)
+        assert (found["looks"], list(map(by_field, found["failures"]))) == (stored["checks"], stored["failures"])
+    assert evidence[EXPECTED["cheat"]].is_doubted
 
 
 def test_a_succession_keeps_its_runs_and_its_signature():

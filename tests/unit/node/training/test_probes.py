@@ -1,4 +1,4 @@
-"""Probes find the rows of a round in its update, whatever the other updates hold."""
+"""Probes find the rows of a round in its update, and tell whether they could."""
 
 import asyncio
 import threading
@@ -10,8 +10,10 @@ import pytest
 from atoll.node.runtime.auditing.model_prober import ModelProber
 from atoll.node.training import held_model
 from atoll.protocol.audit.collection import halved
-from atoll.protocol.audit.spot_check import counts_of
+from atoll.protocol.audit.look import ALIGNED, TELLING, UNRELATED, Look
+from atoll.protocol.audit.prober import Drawn, Row
 from tests.simulated.learning import Toy, ToyMeans, at_once
+from tests.support.patching import override
 
 TRAINED = np.arange(400, 440)
 CONTROLS = np.arange(500, 560)
@@ -31,51 +33,82 @@ def trained(tmp_path_factory):
     return toy, start, start - weights
 
 
-def scores_of(prober, start, updates):
+def match_of(prober, start, update, *, half=0, units=(TRAINED, CONTROLS)):
     async def match():
+        drawn = Drawn(*([Row(0, unit) for unit in kind] for kind in units))
         places = await prober.matrices()
-        readers = [update.__getitem__ for update in updates]
-        units = [*TRAINED.tolist(), *CONTROLS.tolist()]
-        return await prober.match(halved(start), places, readers, units, np.random.default_rng(0))
+        return await prober.match(halved(start), places, update.__getitem__, drawn, half, np.random.default_rng(0))
 
     return asyncio.run(match())
 
 
-def miss_rates(scores):
-    return [count.missed / count.probes for count in counts_of(scores[: len(TRAINED)], scores[len(TRAINED) :])]
+def look_at(toy, start, update, **options):
+    return Look.of(match_of(toy.prober(), start, update, **options), len(TRAINED))
 
 
-def test_trained_rows_are_found_in_their_update_and_in_no_other(trained):
+@pytest.mark.parametrize("half", [0, 1])
+def test_trained_rows_are_found_as_well_as_predicted_in_their_update_and_in_no_other(trained, half):
     toy, start, update = trained
-    noise = np.random.default_rng(1).permutation(update)
-    honest, noisy, empty = scores_of(toy.prober(), start, [update, noise, np.zeros_like(update)])
-    assert max(miss_rates(honest)) < 0.2
-    assert min(miss_rates(noisy) + miss_rates(empty)) > 0.25
+    honest = look_at(toy, start, update, half=half)
+    assert honest.z > 0.6 * honest.predicted > TELLING
+    assert (honest.is_aligned, honest.is_aligned_if_honest) == (True, True)
+    for false in np.random.default_rng(1).permutation(update), np.zeros_like(update):
+        look = look_at(toy, start, false, half=half)
+        assert (look.z < TELLING, look.alignment < UNRELATED) == (True, True)
+        assert look.predicted == pytest.approx(honest.predicted, rel=0.02), "a member has moved its own standard"
+
+
+def test_noise_is_aligned_by_one_standard_deviation(trained):
+    toy, start, update = trained
+    noises = np.random.default_rng(0).standard_normal((12, len(update)), np.float32)
+    units = TRAINED[:18], []
+    alignments = [match_of(toy.prober(), start, noise, units=units).alignments for noise in noises]
+    assert 0.6 < np.std(alignments) < 1.5
 
 
 @pytest.mark.parametrize("factor", [1e-30, 1e30])
-def test_neither_the_size_of_an_update_nor_other_updates_change_its_scores(trained, factor):
+def test_the_size_of_an_update_does_not_change_its_scores(trained, factor):
     toy, start, update = trained
-    (alone,) = scores_of(toy.prober(), start, [update])
-    scaled, _ = scores_of(toy.prober(), start, [update * np.float32(factor), np.full_like(update, np.inf)])
-    np.testing.assert_allclose(scaled, alone, atol=0.02 * np.nanstd(alone))
+    usual = match_of(toy.prober(), start, update)
+    scaled = match_of(toy.prober(), start, update * np.float32(factor))
+    np.testing.assert_allclose(scaled.scores, usual.scores, atol=0.02 * np.std(usual.scores))
 
 
-def test_an_update_of_only_the_last_matrices_fails_the_general_test(trained):
+@pytest.mark.parametrize("value", [np.inf, np.nan])
+def test_an_update_without_numbers_gives_finite_results(trained, value):
     toy, start, update = trained
-    last = asyncio.run(toy.prober().matrices())[-1]
+    look = look_at(toy, start, np.full_like(update, value))
+    assert np.isfinite([look.z, look.predicted, look.alignment]).all()
+
+
+@pytest.mark.parametrize("kept", [0, -1], ids=["first", "last"])
+def test_an_update_of_the_matrices_at_one_end_fails_the_general_test(trained, kept):
+    toy, start, update = trained
+    place = asyncio.run(toy.prober().matrices())[kept]
     cut_short = np.zeros_like(update)
-    cut_short[last] = update[last]
-    (scores,) = scores_of(toy.prober(), start, [cut_short])
-    assert miss_rates(scores)[1] > 0.3
+    cut_short[place] = update[place]
+    assert look_at(toy, start, cut_short).alignment < UNRELATED
 
 
 def test_an_update_is_judged_by_its_known_values(trained):
     toy, start, update = trained
     known = update.copy()
     known[: asyncio.run(toy.prober().matrices())[-2].start] = np.nan
-    (scores,) = scores_of(toy.prober(), start, [known])
-    assert max(miss_rates(scores)) < 0.3
+    look = look_at(toy, start, known)
+    assert (look.z > TELLING, look.alignment > ALIGNED) == (True, True)
+
+
+def test_rows_that_repeat_are_not_expected_to_be_found(trained):
+    toy, start, update = trained
+    prober = toy.prober()
+    same_row = toy.samples.batch(TRAINED[:1])
+
+    async def read(rows):
+        return dict.fromkeys(rows, same_row)
+
+    override(prober, "_read", read)
+    look = Look.of(match_of(prober, start, update), len(TRAINED))
+    assert (look.predicted < 0.1, look.is_aligned_if_honest) == (True, False)
 
 
 def test_after_an_evaluation_a_running_check_gets_the_model_for_as_long(trained, monkeypatch):
@@ -108,6 +141,6 @@ def test_evaluations_and_probes_take_turns_on_one_model(trained):
         losses.append(toy.evaluator.loss(toy.initial, every=100))
         return await at_once(work)
 
-    shared = scores_of(ModelProber(means, evaluate_first), start, [update])
-    np.testing.assert_array_equal(shared, scores_of(toy.prober(), start, [update]))
+    shared = match_of(ModelProber(means, evaluate_first), start, update)
+    np.testing.assert_array_equal(shared.scores, match_of(toy.prober(), start, update).scores)
     assert set(losses) == {expected}

@@ -1,139 +1,139 @@
-"""How the spot checks of a member add up."""
+"""What a look shows, and how the looks at a member add up."""
 
 import math
 
 import numpy as np
 import pytest
-from scipy.optimize import brentq
-from scipy.stats import beta, binom, norm
+from scipy.stats import mannwhitneyu, norm
 
-from atoll.protocol.audit.findings import (
-    HIGHEST_RATE,
-    LOWEST_RATE,
-    NAMED_AT,
-    SPECIFIC,
-    Count,
-    Findings,
-    honest_rate_of,
-    rate_of,
-    suspicion_of,
-)
-
-RATE = LOWEST_RATE
+from atoll.protocol.audit.findings import NAMED_AT, Findings, weigh
+from atoll.protocol.audit.look import Look, Standard
+from atoll.protocol.audit.prober import Match
 
 
-def check(findings, share, rows, random, tokens=100):
-    """Add a check of a member that does a share of its work, and return whether it passes."""
-    count = Count(int(random.binomial(rows, rate_of(share, RATE))), rows)
-    findings.weigh(SPECIFIC, count, RATE, tokens)
-    return findings.try_to_pass(count, RATE)
+def look(z, predicted=5.0, alignment=15.0):
+    return Look(rows=32, z=z, predicted=predicted, alignment=alignment, is_aligned_if_honest=predicted >= 3.5)
 
 
-def checks_until_named(findings, share, rows, random):
-    for number in range(1, 1000):
-        check(findings, share, rows, random)
-        if findings.suspicion >= NAMED_AT:
-            return number
-    return math.inf
+HONEST = look(4.5)
+COPY = look(0.0)
+NOISE = look(0.0, alignment=0.0)
+HARD = look(0.0, predicted=1.0, alignment=1.0)
+"""Honest work on a file of nearly equal lines."""
 
 
-def rates_at(z, controls):
-    """Return equally likely miss rates of rows with this signal. They differ because the controls' median does."""
-    quantiles = beta.ppf((np.arange(400) + 0.5) / 400, (controls + 1) / 2, (controls + 1) / 2)
-    return norm.cdf(norm.ppf(quantiles) - z)
+class Run:
+    """Member a is looked at in every check, beside one of the others in turn."""
+
+    def __init__(self, others=3):
+        self.members = {name: Findings(0) for name in ["a", *map(str, range(others))]}
+        self.a = self.members["a"]
+        self.checks = 0
+
+    def check(self, own, witness=HONEST):
+        self.checks += 1
+        other = str(self.checks % (len(self.members) - 1))
+        witness = witness(other) if callable(witness) else witness
+        return weigh(self.members, {"a": own, other: witness}, self.checks, 0)["a"].outcome
+
+    def checks_until_named(self, own, witness=HONEST, most=300):
+        for number in range(1, most + 1):
+            self.check(own() if callable(own) else own, witness)
+            if self.a.suspicion >= NAMED_AT:
+                return number
+        return math.inf
 
 
-@pytest.mark.parametrize("rows", [1, 4, 20, 100, 300])
-@pytest.mark.parametrize("rate", [LOWEST_RATE, 0.25, HIGHEST_RATE])
-def test_the_evidence_against_an_honest_member_is_an_e_value(rows, rate):
-    """The stated rate of false accusations follows from this. A check has as few controls as it may."""
-    controls = max(rows, 20)
-    z = brentq(lambda z: rates_at(z, controls).mean() - rate, 0, 4)
-    chances = binom.pmf(np.arange(rows + 1), rows, rates_at(z, controls)[:, None]).mean(0)
-    ratios = [math.exp(suspicion_of(Count(missed, rows), rate)) for missed in range(rows + 1)]
-    assert chances @ ratios <= 1
+def match(shift, rows=32, controls=32, distinctness=30.0, seed=0):
+    random = np.random.default_rng(seed)
+    return Match(random.normal(shift, 1, rows), random.normal(0, 1, controls), (9.0, 7.0), distinctness)
 
 
-def test_one_check_a_minute_names_fewer_than_one_honest_member_in_a_thousand_in_a_year():
-    assert 2 * 365 * 24 * 60 * math.exp(-NAMED_AT) < 1e-3
+def test_the_z_is_that_of_the_mann_whitney_test():
+    found = match(0.7, controls=25)
+    reference = mannwhitneyu(*found[:2], alternative="greater", use_continuity=False, method="asymptotic")
+    assert Look.of(found, 400).z == pytest.approx(norm.isf(reference.pvalue))
 
 
-@pytest.mark.parametrize(("share", "most"), [(0, 4), (1 / 3, 20)])
-def test_too_little_work_is_named_and_credited_with_its_share(share, most):
+@pytest.mark.parametrize("claimed", [100, 900, 10_000])
+def test_the_prediction_is_the_mean_z_of_rows_that_stand_out_by_their_findability(claimed):
+    looks = [Look.of(match(30 / math.sqrt(claimed), seed=seed), claimed) for seed in range(200)]
+    assert np.mean([one.z for one in looks]) == pytest.approx(looks[0].predicted, abs=0.2)
+
+
+def test_few_probes_identical_rows_and_missing_controls_predict_nothing():
+    for found in match(0, rows=4, controls=4), match(0, distinctness=0.0), match(0, rows=0, controls=0):
+        assert (Look.of(found, 40).predicted, Look.of(found, 40).is_aligned_if_honest) == (0, False)
+    alone = Look.of(match(0, controls=0), 40)
+    assert (alone.z, alone.predicted, alone.is_aligned_if_honest, alone.alignment) == (0, 0, True, 7.0)
+
+
+@pytest.mark.parametrize(("cheat", "checks"), [(NOISE, 3), (COPY, 6), (look(4.5, alignment=0.0), 3)])
+def test_a_look_is_one_observation_and_passes_cannot_be_stockpiled(cheat, checks):
+    veteran = Run()
+    assert [veteran.check(HONEST) for _ in range(100)] == ["passed"] * 100
+    assert veteran.checks_until_named(cheat) == Run().checks_until_named(cheat) == checks
+    assert (veteran.a.share, len(veteran.a.failures)) == (0, 3)
+    assert Run().checks_until_named(look(-50.0, alignment=-50.0)) == 3
+
+
+def test_rows_that_could_not_have_been_found_count_for_nothing():
+    run = Run()
+    assert run.checks_until_named(HARD) == math.inf
+    assert run.a.suspicion == 0
+    assert run.check(look(0.0, predicted=1.0, alignment=6.0)) == "passed"
+
+
+def test_looks_on_hard_files_do_not_clear_a_copy():
+    turns = iter([COPY, *[look(0.0, predicted=1.0, alignment=6.0)] * 4] * 6)
+    run = Run()
+    assert run.checks_until_named(lambda: next(turns)) == 26
+    assert run.a.unpassed == 26
+
+
+@pytest.mark.parametrize("witness", [NOISE, HARD], ids=["everybody is missed", "nobody could be found"])
+def test_nobody_is_accused_without_a_witness_in_the_same_commit(witness):
+    run = Run(others=30)
+    for _ in range(60):
+        run.check(HONEST)
+    assert run.checks_until_named(NOISE, witness) == math.inf
+    assert (run.a.suspicion, run.a.unfound) == (0, 0)
+    assert Standard.of(NOISE, 1.0, []) == Standard(expected=5.0, provable=0.0, must_align=False)
+
+
+def test_a_minority_that_forges_its_updates_cannot_raise_the_standard():
+    weak, forged = look(1.0), look(6.5)
+    run = Run(others=5)
+    for name in "234":
+        weigh(run.members, {name: weak}, 0, 0)
+    assert run.checks_until_named(weak, lambda name: forged if name in "01" else weak) == math.inf
+    assert Standard.of(HONEST, 3.0, [forged]).provable == HONEST.predicted
+
+
+@pytest.mark.parametrize("predicted", [2.5, 4.0, 6.0])
+def test_honest_work_that_reaches_less_than_the_others_is_not_named(predicted):
     random = np.random.default_rng(0)
-    members = [Findings(0) for _ in range(50)]
-    checks = [checks_until_named(findings, share, 80, random) for findings in members]
-    assert min(checks) >= 3
-    assert np.median(checks) <= most
-    assert np.mean([findings.share for findings in members]) == pytest.approx(share, abs=0.07)
+    assert Run().checks_until_named(lambda: look(random.normal(0.75 * predicted), predicted), most=3000) == math.inf
 
 
-def test_passes_cannot_be_stockpiled():
-    veteran = Findings(0)
-    random = np.random.default_rng(0)
-    assert sum(check(veteran, 1, 12, random) for _ in range(1000)) > 100
-    assert not veteran.is_short
-    for findings in veteran, Findings(0):
-        for _ in range(3):
-            findings.weigh(SPECIFIC, Count(40, 80), RATE, 100)
-        assert findings.suspicion >= NAMED_AT
+def test_a_doubted_member_gets_no_pass_until_it_has_cleared_itself():
+    run = Run()
+    assert [run.check(one) for one in (NOISE, HONEST, HONEST)] == ["failed", "skipped", "passed"]
 
 
-def test_a_slow_member_is_never_named_and_a_cheat_that_looks_slow_is_named_later():
-    random = np.random.default_rng(0)
-    assert checks_until_named(Findings(0), 1, 4, random) == math.inf
-    assert 10 < checks_until_named(Findings(0), 0, 4, random) < 200
+def test_passes_cover_both_halves_of_the_rows_and_a_missed_half_stays():
+    run = Run()
+    halves = []
+    for one in HONEST, HONEST, HONEST, COPY, COPY, HONEST:
+        run.check(one)
+        halves.append(run.a.half)
+    assert halves == [1, 0, 1, 1, 1, 1]
 
 
-def test_a_check_stands_for_the_tokens_since_the_last_one():
-    findings = Findings(0)
-    findings.weigh(SPECIFIC, Count(120, 800), RATE, 100)
-    findings.weigh(SPECIFIC, Count(400, 800), RATE, 900)
-    assert findings.is_short
-    assert findings.share == pytest.approx(0.1, abs=0.05)
-
-
-def test_a_third_of_the_work_rarely_passes():
-    random = np.random.default_rng(0)
-    assert np.mean([check(Findings(0), 1 / 3, 26, random) for _ in range(2000)]) < 1 / 50
-    assert np.mean([check(Findings(0), 0.99, 26, random) for _ in range(200)]) > 0.4
-
-
-def seen(missed, load=1.0):
-    findings = Findings(0)
-    findings.note_counts([Count(missed, 1000)] * 2, load)
-    return findings
-
-
-def test_others_can_make_the_test_more_lenient_but_not_stricter_than_its_floor():
-    member = seen(450, load=1e-4)
-    assert honest_rate_of(member, SPECIFIC, [member, *[seen(0, load=1e-4)] * 10]) == LOWEST_RATE
-    rate = honest_rate_of(member, SPECIFIC, [member, seen(440, load=1e-4)])
-    assert rate > HIGHEST_RATE
-    assert member.weigh(SPECIFIC, Count(80, 80), rate, 100) == member.suspicion == 0
-
-
-def test_a_good_history_accuses_nobody_once_all_rows_are_hard_to_find():
-    best, member = seen(50, load=1e-4), seen(50, load=1e-4)
-    best.note_counts([Count(5, 12)] * 2, 1e-4)
-    member.note_counts([Count(50, 100)] * 2, 1e-4)
-    assert honest_rate_of(member, SPECIFIC, [best, member]) > HIGHEST_RATE
-
-
-def test_work_that_no_check_could_judge_counts_as_done():
-    findings = Findings(0)
-    for _ in range(20):
-        findings.weigh(SPECIFIC, Count(45, 100), 0.45, 100)
-    findings.weigh(SPECIFIC, Count(50, 100), RATE, 100)
-    assert not findings.is_short
-    assert findings.share > 0.9
-
-
-def test_others_cannot_make_the_test_expect_more_than_a_members_load_allows():
-    member = seen(300, load=0.01)
-    assert honest_rate_of(member, SPECIFIC, [member, seen(0, load=0.01)]) == pytest.approx(0.29, abs=0.01)
-
-
-def test_a_member_with_more_rows_than_the_best_may_have_more_of_them_missed():
-    best, fast = seen(100, load=1e-4), seen(300, load=4e-4)
-    assert honest_rate_of(fast, SPECIFIC, [best, fast]) == pytest.approx(0.27, abs=0.01)
+def test_a_member_is_unfound_only_while_others_pass():
+    run = Run()
+    for witness in HONEST, HARD, HONEST:
+        run.check(HARD, witness)
+    assert (run.a.unpassed, run.a.unfound) == (3, 2)
+    run.check(HONEST)
+    assert (run.a.unpassed, run.a.unfound) == (0, 0)

@@ -4,17 +4,15 @@ import asyncio
 from types import SimpleNamespace
 
 import numpy as np
-import pytest
 
 from atoll.protocol.audit.collection import draw_places
-from atoll.protocol.audit.findings import GENERAL, SPECIFIC, Count, Findings, Tally
 from atoll.protocol.audit.spot_check import (
-    DOUBTED_ROWS,
+    LARGE_CLAIM,
     MAX_MEMBERS,
-    NEWCOMER_ROWS,
-    PROBES,
-    counts_of,
+    ROWS,
+    Candidate,
     rows_for,
+    rows_of_look,
     spot_check,
 )
 from atoll.protocol.diloco.layout import ChunkLayout
@@ -36,57 +34,53 @@ def noise():
     return np.random.default_rng(1).standard_normal(SIZE, np.float32)
 
 
-def missed(updates):
-    """Return the share of member 0's rows that the specific test misses. Member n claims the units from 1000 n."""
-    claims = {number: [Span(1000 * number, UNITS)] for number in range(len(updates))}
-    sent = SimpleNamespace(weights=None, places=[slice(0, SIZE)], values=lambda number, place: updates[number][place])
-    rows = dict.fromkeys(claims, 20) | {0: UNITS}
-    counts, _ = asyncio.run(spot_check(ArithmeticProber(SIZE), sent, claims, rows, np.random.default_rng(0)))
-    count = counts[0][SPECIFIC]
-    return count.missed / count.probes
+def look_at(sent, prober=None):
+    contributions = SimpleNamespace(weights=None, places=[slice(0, SIZE)], values=lambda number, place: sent[place])
+    arguments = contributions, {0: [Span(0, UNITS)]}, {0: 80}, {0: 0}, np.random.default_rng(0)
+    looks, probes = asyncio.run(spot_check(prober or ArithmeticProber(SIZE), *arguments))
+    return looks[0], probes
 
 
-@pytest.mark.parametrize(
-    "others",
-    [[], [update(1000), update(2000)], [noise()] * 3, [update(0)] * 3],
-    ids=["alone", "honest", "noise", "copies"],
-)
-def test_the_missed_rows_show_the_share_of_the_work_whatever_the_others_send(others):
-    assert missed([update(0), *others]) < 0.03
-    assert 0.17 < missed([update(0, one_in=2), *others]) < 0.33
+def test_the_z_shows_the_share_of_the_work():
+    honest, probes = look_at(update(0))
+    assert (honest.z > 0.9 * honest.predicted, honest.is_aligned, probes) == (True, True, 160)
+    assert 0.35 < look_at(update(0, one_in=2))[0].z / honest.z < 0.65
     for false in noise(), np.zeros(SIZE, np.float32), -update(0), update(1000) + update(2000):
-        assert missed([false, *others]) > 0.35
+        assert look_at(false)[0].z < 2.5
 
 
-def test_a_row_without_a_gradient_is_not_counted_and_few_controls_say_nothing():
-    def both(scores):
-        return np.float32([scores, scores]).T
+def test_data_that_repeats_within_a_few_rounds_gives_no_controls():
+    class Repeating(ArithmeticProber):
+        async def epoch_units(self):
+            return 7 * UNITS
 
-    claimed = both([1, 1, -1, np.nan])
-    assert counts_of(claimed, both([2] * 40)) == (Count(3, 3), Count(1, 3))
-    assert counts_of(both([1] * 90), both([0] * 30)) == (Count(0, 30), Count(0, 90))
-    few = counts_of(claimed, both([2] * 5 + [np.nan] * 35))
-    assert (few[SPECIFIC], few[GENERAL]) == (Count(0, 0), Count(1, 3))
+    honest, probes = look_at(update(0), Repeating(SIZE))
+    assert (honest.predicted, honest.is_aligned, probes) == (0, True, 80)
 
 
-def chosen_rows(*, units, doubted=(), newcomers=(), budget=0, seed=0):
-    claims = {number: [Span(number * 10**9, count)] for number, count in enumerate(units)}
-    findings = {n: Findings(0, tallies=[Tally(suspicion=5.0 * (n in doubted)), Tally()]) for n in claims}
-    return rows_for(claims, findings, newcomers, budget, np.random.default_rng(seed))
+def chosen(members, urgencies=(), budget=0, seed=0):
+    urgency = dict(urgencies)
+    candidates = {number: Candidate(ROWS, urgency.get(number, 0.0), 1.0) for number in range(members)}
+    return list(rows_for(candidates, budget, np.random.default_rng(seed)))
 
 
 def test_the_cost_of_a_check_grows_neither_with_the_round_nor_with_the_run():
-    assert sum(chosen_rows(units=[1000] * 30).values()) == sum(chosen_rows(units=[10**8] * 300).values()) <= PROBES[0]
-    everybody = chosen_rows(units=[10**8] * 300, doubted=range(300), budget=10**6)
-    assert len(everybody) <= MAX_MEMBERS
-    assert sum(everybody.values()) <= PROBES[1]
+    assert [rows_of_look(claim, 100_000) for claim in (1, 200, 400, 10**9)] == [
+        ROWS,
+        ROWS,
+        2 * ROWS,
+        LARGE_CLAIM * ROWS,
+    ]
+    assert [len(chosen(300, budget=budget)) for budget in (0, 10 * ROWS, 10**6)] == [2, 5, MAX_MEMBERS]
+    assert len(chosen(300, dict.fromkeys(range(300), 1.0), budget=10**6)) == MAX_MEMBERS
+    assert chosen(1) == chosen(1, {0: 1.0}) == [0]
 
 
-def test_newcomers_and_doubted_members_come_first_and_nobody_is_safe():
-    rows = chosen_rows(units=[1000] * 30, doubted=[3], newcomers=[4], budget=250)
-    assert (rows[3], rows[4]) == (DOUBTED_ROWS, NEWCOMER_ROWS)
-    reached = {number for seed in range(100) for number in chosen_rows(units=[1000] * 30, doubted=[3], seed=seed)}
-    assert reached == set(range(30))
+def test_urgent_members_come_first_and_always_have_a_witness():
+    *urgent, witness = chosen(30, {3: 2.0, 4: 5.0, 5: 1.0})
+    assert (urgent, witness in (3, 4, 5)) == ([4, 3], False)
+    assert chosen(4, {0: 4.0, 1: 3.0, 2: 2.0, 3: 1.0}) == [0, 1, 3]
+    assert {number for seed in range(200) for number in chosen(30, {3: 1.0}, seed=seed)} == set(range(30))
 
 
 def test_every_value_of_every_matrix_can_be_compared():

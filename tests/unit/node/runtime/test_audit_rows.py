@@ -1,0 +1,90 @@
+"""Which rows and controls an audit draws."""
+
+from collections import Counter
+
+import numpy as np
+import pytest
+
+from atoll.node.data.cache import ShardCache
+from atoll.node.data.pinning import open_index, sharded_table
+from atoll.node.data.shards import ShardSamples, ShardTokenizer, schedule_for
+from atoll.node.data.tokens.tokenizer import ByteTokenizer
+from atoll.node.models.data_config import DataConfig
+from atoll.node.runtime.auditing.rows import by_part, draw_rows, read_rows
+from atoll.protocol.wire.messages import Span
+
+CONTEXT = 8
+ALPHABETS = {"digits": "0123456789", "letters": "abcdefghij"}
+
+
+@pytest.fixture(params=[None, "1,1"], ids=["one source", "a mixture"])
+def samples(request, tmp_path, monkeypatch):
+    """Two files of 30 shards, each with 250 rows. A row's characters tell its file."""
+    monkeypatch.setattr("atoll.node.data.index.SHARD_BYTES", 2000)
+    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
+    random = np.random.default_rng(0)
+    files = [tmp_path / f"{name}.txt" for name in ALPHABETS]
+    for file, alphabet in zip(files, ALPHABETS.values(), strict=True):
+        file.write_text("".join("".join(random.choice(list(alphabet), 49)) + "\n" for _ in range(1200)))
+    fields = {"examples": True, "reader": 4, "sampling": 2, "val_tokens": 64, "weights": request.param}
+    config = DataConfig(**sharded_table(files) | fields)
+    index, paths = open_index(config, ByteTokenizer(), context=CONTEXT)
+    cache = ShardCache(tmp_path / "state")
+    cache.set_index(index.encode())
+    prepare = ShardTokenizer(config, index, paths, cache, ByteTokenizer(), CONTEXT).prepare
+    return ShardSamples(schedule_for(config, index, CONTEXT, is_bytes=True), cache, prepare)
+
+
+def texts_of(samples, rows):
+    batches = [read_rows(samples, some) for some in by_part(samples, rows).values()]
+    return [row.tobytes() for batch in batches for row in batch.tokens]
+
+
+def claimed_texts(samples, spans):
+    units = np.concatenate([np.arange(span.start, span.start + span.count) for span in spans])
+    return [row.tobytes() for row in samples.batch(units).tokens]
+
+
+def files_of(texts):
+    return {any(letter.encode() in text for letter in ALPHABETS["letters"]) for text in texts}
+
+
+def test_a_small_claim_is_drawn_whole_and_still_gets_all_its_controls():
+    rows, controls = draw_rows(None, [Span(50, 2), Span(7, 3)], 40, np.random.default_rng(0))
+    assert sorted(row.unit for row in rows) == [7, 8, 9, 50, 51]
+    assert len({row.unit for row in controls if row.unit > 51}) == 40
+
+
+def test_controls_come_from_the_same_part_and_after_the_claim(samples):
+    spans = [Span(100, 400)]
+    used = set(claimed_texts(samples, [Span(0, 500)]))
+    for seed in range(20):
+        rows, controls = draw_rows(samples, spans, 12, np.random.default_rng(seed))
+        assert (len(rows), len(controls)) == (12, 12)
+        assert by_part(samples, controls).keys() == by_part(samples, rows).keys()
+        assert set(texts_of(samples, rows)) <= set(claimed_texts(samples, spans))
+        assert not used.intersection(texts_of(samples, controls))
+
+
+def test_a_round_that_uses_up_its_parts_gets_controls_from_further_on_in_the_file(samples):
+    """This is the case at the guide's sizes."""
+    spans = [Span(0, 4000)]
+    used = set(claimed_texts(samples, spans))
+    draws = [draw_rows(samples, spans, 12, np.random.default_rng(seed)) for seed in range(20)]
+    assert not [text for drawn in draws for text in texts_of(samples, drawn.controls) if text in used]
+    elsewhere = [drawn for drawn in draws if by_part(samples, drawn.controls).keys() - by_part(samples, drawn.rows)]
+    assert len(elsewhere) >= 15
+    is_alike = [files_of(texts_of(samples, rows)) == files_of(texts_of(samples, controls)) for rows, controls in draws]
+    assert sum(is_alike) >= 17  # One part of the 60 ends its file, and its neighbour begins the next.
+
+
+@pytest.mark.slow
+def test_rows_come_from_few_parts_and_each_is_as_likely(samples):
+    spans = [Span(100, 300), Span(4900, 300)]
+    random = np.random.default_rng(0)
+    draws = [draw_rows(samples, spans, 12, random).rows for _ in range(300)]
+    assert {len(set(rows)) for rows in draws} == {12}
+    assert np.mean([len(by_part(samples, rows)) for rows in draws]) < 1.5
+    counts = Counter(text for rows in draws for text in texts_of(samples, rows))
+    by_sixth = np.array([counts[text] for text in claimed_texts(samples, spans)]).reshape(6, -1).sum(1)
+    assert by_sixth.max() < 1.6 * by_sixth.min()
