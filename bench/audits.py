@@ -383,7 +383,7 @@ def run_honest(seed: int, name: str, rounds: int, is_framed: bool) -> Row:
     standard_of = Standard.of
 
     def framed(look: Look, usual_level: float, witnesses: Any) -> Standard:
-        forged = Look(rows=32, z=5.0, predicted=5.0, alignment=100.0, is_aligned_if_honest=True)
+        forged = Look(rows=32, steps=look.steps, z=5.0, predicted=5.0, alignment=100.0, is_aligned_if_honest=True)
         return standard_of(look, 1.0, [forged])
 
     framing = mock.patch.object(Standard, "of", framed) if is_framed else nullcontext()

@@ -127,7 +127,7 @@ def strength(model: ModelConfig, looks: int, kept: Path | None) -> None:
             probes.whiten(trained["update"].__getitem__)
             for unit in *rows[whitening:], *controls[whitening:]:
                 probes.probe(samples.batch(np.array([unit])), is_claimed=unit in rows)
-            found.append(Look.of(probes.result(), len(claimed)))
+            found.append(Look.of(probes.result(), len(claimed), STEPS))
         results = "; ".join(f"{look.z:.1f} of {look.predicted:.1f}, {look.alignment:.0f}" for look in found)
         print(f"{share:.0%} of the values, {len(claimed):,} rows: z of the predicted, and alignment: {results}")
 

@@ -68,7 +68,7 @@ class Audits:
         collected: float | None = None
         for commit in count(1):
             now = commit * interval
-            is_urgent = now > changes_at and (self.is_newcomer or self.findings["0"].suspicion > 0)
+            is_urgent = now > changes_at and (self.is_newcomer or self.findings["0"].is_doubted)
             is_chosen = self.random.random() < self.allowance.chance(
                 interval, run.members * run.rows, is_urgent=is_urgent
             )
@@ -107,7 +107,7 @@ class Audits:
 
     def _look(self, rows: int, share: float) -> Look:
         z, alignment = self.random.normal([share * self.run.z, share * HONEST_ALIGNMENT])
-        return Look(rows, z, self.run.z, alignment, is_aligned_if_honest=True)
+        return Look(rows, 1, z, self.run.z, alignment, is_aligned_if_honest=True)
 
 
 def main() -> None:

@@ -20,8 +20,7 @@ from atoll.protocol.rules.commits import position_of
 from atoll.protocol.rules.counting.work import work_of
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.position import Position
-from atoll.protocol.rules.statements import units_in
-from atoll.protocol.wire.messages import Body, Head, Span
+from atoll.protocol.wire.messages import Body, Head
 
 from .allowance import Allowance
 from .collection import Collector, Contributions, halved
@@ -30,7 +29,7 @@ from .keeper import AuditKeeper
 from .prober import Prober
 from .records import Cause
 from .samples import SampleBook
-from .spot_check import rows_for, rows_of_look, spot_check
+from .spot_check import Claim, rows_for, spot_check
 
 REPORT_EVERY = 300.0
 """The most seconds between two reports of the auditor's activity."""
@@ -56,11 +55,14 @@ class _Round(NamedTuple):
     """The counted tokens of the members that have any, by roster index."""
     seen_at: float
 
-    @property
-    def claims(self) -> dict[int, tuple[Span, ...]]:
-        """The stated samples of those members whose statements are true."""
+    def claims(self, manifest: Manifest) -> dict[int, Claim]:
+        """Return the statements that are true, by roster index."""
         members = ((number, self.body.seal.members[number]) for number in self.counted)
-        return {n: member.trained.spans for n, member in members if member.trained and member.peer not in self.faults}
+        return {
+            number: Claim(member.trained.spans, min(member.trained.steps, manifest.round.inner_steps))
+            for number, member in members
+            if member.trained and member.peer not in self.faults
+        }
 
 
 class Auditor:
@@ -212,7 +214,7 @@ class Auditor:
     def _chance(self, manifest: Manifest, *, is_urgent: bool) -> float:
         if self._last is None or not self._interval:
             return 1.0
-        rows = sum(map(units_in, self._last.claims.values())) / manifest.round.fragments
+        rows = sum(claim.rows for claim in self._last.claims(manifest).values()) / manifest.round.fragments
         return self._allowance.chance(self._interval, rows, is_urgent=is_urgent)
 
     async def _check_collected(self, peer: Peer) -> None:
@@ -226,8 +228,8 @@ class Auditor:
         body = audited.body
         peers = body.seal.peers
         claims = {
-            number: spans
-            for number, spans in audited.claims.items()
+            number: claim
+            for number, claim in audited.claims(manifest).items()
             if sent.known(number) and not self._judge.is_named(peers[number])
         }
         if all(peers[number] == self._transport.peer_id for number in claims):
@@ -235,8 +237,8 @@ class Auditor:
         began = self._transport.now()
         credited = await self._credited(manifest, body)
         candidates = {
-            number: self._judge.candidate(peers[number], manifest, rows_of_look(units_in(spans), sent.known(number)))
-            for number, spans in claims.items()
+            number: self._judge.candidate(peers[number], manifest, claim.rows, sent.known(number))
+            for number, claim in claims.items()
         }
         budget = self._allowance.probes_in(self._interval * manifest.round.fragments)
         rows = rows_for(candidates, budget, self._random)

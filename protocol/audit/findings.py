@@ -6,7 +6,7 @@ Each test has its own suspicion. As in Page's CUSUM test, it stays above zero, s
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from statistics import median_high
+from statistics import median_low
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -23,6 +23,8 @@ MOST_SPECIFIC = 1.5
 """The most that a look adds in the specific test, or takes away. Honest work varies more there, so a flag takes six."""
 FADING = 0.8
 """The weight of a member's earlier looks in its level, beside a new one."""
+OWN_LEVEL_AFTER = 3
+"""The looks after which a member that has nobody to be compared with sets its own standard."""
 SHOWN_FAILURES = 3
 REMEMBERED_SHARES = 64
 
@@ -43,6 +45,8 @@ class Findings(msgspec.Struct):
     """The checks since its last look."""
     half: int = 0
     """The half of its rows' predictions that the next look covers."""
+    steps: int = 0
+    """Those of its last look."""
     reached: float = 0.0
     predicted: float = 0.0
     """This and ``reached`` are fading sums of z."""
@@ -52,6 +56,8 @@ class Findings(msgspec.Struct):
     """The looks since its last pass."""
     unfound: int = 0
     """Those among them beside which another member has passed."""
+    unconfirmed: int = 0
+    """The looks with controls since the specific test has last found its work."""
 
     @property
     def suspicion(self) -> float:
@@ -77,6 +83,7 @@ class Findings(msgspec.Struct):
         self.phase = phase
         self.looks += 1
         self.waited = 0
+        self.steps = look.steps
         self.reached = FADING * self.reached + look.z
         self.predicted = FADING * self.predicted + look.predicted
 
@@ -86,6 +93,10 @@ class Findings(msgspec.Struct):
         general = general_evidence(look, standard)
         self.specific = _added(self.specific, specific)
         self.general = _added(self.general, general)
+        if look.is_confirmed:
+            self.unconfirmed = 0
+        elif look.predicted:
+            self.unconfirmed += 1
         if shows_work(look, standard) and not self.is_doubted:
             self.shares = []
             self.unpassed = 0
@@ -120,7 +131,7 @@ def weigh(
             findings.note_look(looks[peer], phase)
     verdicts = {}
     for peer, look in looks.items():
-        level = usual_level(findings for other, findings in members.items() if other != peer)
+        level = usual_level(look, members[peer], (findings for other, findings in members.items() if other != peer))
         standard = Standard.of(look, level, (seen for other, seen in looks.items() if other != peer))
         verdicts[peer] = members[peer].weigh(look, standard, outer_step)
     if any(verdict.outcome == "passed" for verdict in verdicts.values()):
@@ -140,8 +151,8 @@ def specific_evidence(look: Look, standard: Standard) -> float:
     If that is a z of 4, then a z of 1 adds 1, and one of 3 takes away 1. A copy of another update reaches about 0.
     """
     if standard.provable >= TELLING:
-        return min(max(standard.provable / 2 - look.z, -MOST_SPECIFIC), MOST_SPECIFIC)
-    return -MOST_SPECIFIC if look.z >= TELLING else 0.0
+        return min(max(standard.demanded - look.z, -MOST_SPECIFIC), MOST_SPECIFIC)
+    return -MOST_SPECIFIC if look.is_confirmed else 0.0
 
 
 def general_evidence(look: Look, standard: Standard) -> float:
@@ -161,9 +172,15 @@ def shows_work(look: Look, standard: Standard) -> bool:
     """Return whether a look earns a pass. Where the specific test says nothing, the general one is enough."""
     if standard.expected < TELLING:
         return look.is_aligned
-    return look.z >= max(TELLING, standard.expected / 2) and general_evidence(look, standard) <= 0
+    return look.is_confirmed and general_evidence(look, standard) <= 0
 
 
-def usual_level(members: Iterable[Findings]) -> float:
-    """Return the share of the predicted z that the median member reaches, or 1 if none has been tried."""
-    return median_high([one.reached / one.predicted for one in members if one.predicted >= TELLING] or [1.0])
+def usual_level(look: Look, own: Findings, others: Iterable[Findings]) -> float:
+    """Return the share of the predicted z that the median of the comparable members reaches.
+
+    A member without any is held to its own level. That cannot accuse it, but lets it pass where rows are hard to find.
+    """
+    comparable = [one for one in others if one.predicted >= TELLING and look.can_be_compared_with(one.steps)]
+    if not comparable and own.looks > OWN_LEVEL_AFTER and own.predicted:
+        comparable = [own]
+    return median_low([one.reached / one.predicted for one in comparable] or [1.0])

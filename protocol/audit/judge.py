@@ -14,18 +14,19 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import encode
 
 from .collection import Delivery
-from .findings import DOUBTED_AT, NAMED_AT, Findings, Verdict, share_found, weigh
+from .findings import NAMED_AT, Findings, Verdict, share_found, weigh
 from .keeper import AuditKeeper
 from .look import Look
 from .old_findings import OldFindings
 from .records import PASSES_FOR_TRUST, WITHHELD_LIMIT, Cause, FailedAudit, ShortRecord, TrackRecord, in_full
-from .spot_check import Candidate
+from .spot_check import Candidate, rows_of_look
 
 FILE = "findings"
 MAX_FINDINGS = 4096
 """The most members whose findings are remembered. Those that were examined longest ago are dropped."""
 NEW_LOOKS = 8
 """The looks without a pass after which a newcomer is no longer urgent, and a trusted stranger is a newcomer again."""
+FOLLOW_UPS = 3
 VETERAN = 12
 """The passes up to which a member's routine looks become rarer. A cheat likely turns soon after it is trusted."""
 ANOTHER_CHANCE = 16
@@ -97,7 +98,8 @@ class Judge:
         """Return how badly a member needs a look, or 0 if a routine one will do.
 
         Doubted members come first, and then those that nobody has seen. Of the other newcomers, the one that is nearest
-        to its trust goes first, because that makes room for the next. A slight suspicion comes last.
+        to its trust goes first, because that makes room for the next. Last comes a member whose own rows were not found
+        just now, because another of its files may say more.
         """
         record = self._record_of(peer)
         findings = self.findings_of(peer, manifest)
@@ -108,12 +110,15 @@ class Judge:
         needed = PASSES_FOR_TRUST if self._is_on_trial(peer, manifest) else 1
         if record.passed < needed and findings.unpassed < NEW_LOOKS:
             return 1 + (record.passed if findings.looks else PASSES_FOR_TRUST)
-        return findings.suspicion / DOUBTED_AT
+        return 0.5 if 0 < findings.unconfirmed <= FOLLOW_UPS else 0.0
 
-    def candidate(self, peer: str, manifest: Manifest, rows: int) -> Candidate:
+    def candidate(self, peer: str, manifest: Manifest, claimed_rows: int, compared_values: int) -> Candidate:
+        """Return a member's claim to a look. It grows with the work that nobody has looked at."""
+        unseen = (1 + self.findings_of(peer, manifest).waited) * claimed_rows
         passed = min(self._record_of(peer).passed, VETERAN)
-        overdue = (1 + self.findings_of(peer, manifest).waited) / (1 + passed)
-        return Candidate(rows, self.urgency(peer, manifest), overdue)
+        return Candidate(
+            rows_of_look(claimed_rows, compared_values), self.urgency(peer, manifest), unseen / (1 + passed)
+        )
 
     def choose_half(self, peer: str, manifest: Manifest, coin: int) -> int:
         """Return which half of a member's rows to look for. It is secret at first, and changes with each clean pass."""

@@ -29,6 +29,10 @@ WITNESSING = 2.0
 """The predicted z from which a look shows how well the specific test works in its round."""
 ALIGNED, UNRELATED = 4.0, 2.5
 """The alignments above which the general test finds work, and below which it finds none. Honest work gives over 10."""
+CLEARLY_ALIGNED = 3 * UNRELATED
+"""The alignment from which a look shows that the general test works in its round."""
+MOST_DEMANDED = 2.0
+"""A higher z never counts against a member. Honest work with AdamW or LoRA can stay far below its prediction."""
 GENERAL_SIGNAL = 5.5
 """The findability times the root of the rows from which honest work is reliably aligned, such as 1 with 32 rows."""
 
@@ -38,6 +42,8 @@ class Look:
     """The results of both tests for one member in one commit."""
 
     rows: int
+    steps: int
+    """The member's inner steps, up to those of a planned round."""
     z: float
     """How much better the rows match than the controls, in the standard deviations of chance. It is 0 without any."""
     predicted: float
@@ -49,7 +55,7 @@ class Look:
     """The rows that match no better than the median control, and those whose loss the update does not lower."""
 
     @classmethod
-    def of(cls, match: Match, claimed_rows: int) -> Look:
+    def of(cls, match: Match, claimed_rows: int, steps: int) -> Look:
         rows = len(match.scores)
         controls = len(match.control_scores)
         # Every other row of the claim disturbs a row's score a little, and those disturbances add up like noise.
@@ -60,6 +66,7 @@ class Look:
         median = np.median(match.control_scores) if controls else -math.inf
         return cls(
             rows=rows,
+            steps=steps,
             z=highest_z * float(wins.mean()) if wins.size else 0.0,
             predicted=highest_z * math.erf(findability / 2),  # The wins of normal scores that are shifted by so much
             alignment=min(match.alignments),
@@ -68,8 +75,20 @@ class Look:
         )
 
     @property
+    def is_confirmed(self) -> bool:
+        """Whether the specific test has found the member's work."""
+        return self.z >= TELLING
+
+    @property
     def is_aligned(self) -> bool:
         return self.alignment >= ALIGNED
+
+    def can_be_compared_with(self, steps: int) -> bool:
+        """Return whether a member with so many steps sets a standard for this one.
+
+        The rows of a very short round are easier to find, because the weights have hardly moved during it.
+        """
+        return 2 * steps >= self.steps
 
 
 @dataclass(frozen=True)
@@ -93,18 +112,23 @@ class Standard:
             witnesses: The looks at other members in the same commit. They show at once if all rows have become hard to
                 find, as they do when the learning rate reaches zero.
         """
-        witnesses = list(witnesses)
+        witnesses = [one for one in witnesses if look.can_be_compared_with(one.steps)]
         level = min(usual_level, 1.0)
         present_level = max((one.z / one.predicted for one in witnesses if one.predicted >= WITNESSING), default=0.0)
         return cls(
             expected=level * look.predicted,
             provable=min(level, present_level) * look.predicted,
-            must_align=look.is_aligned_if_honest and any(one.is_aligned for one in witnesses),
+            must_align=look.is_aligned_if_honest and any(one.alignment >= CLEARLY_ALIGNED for one in witnesses),
         )
+
+    @property
+    def demanded(self) -> float:
+        """The z below which a look counts against its member, if the specific test says anything."""
+        return min(self.provable / 2, MOST_DEMANDED)
 
     def miss_rates(self, look: Look) -> tuple[float, float]:
         """Return about which share of its rows each test may miss. It is a half where the test says nothing."""
         # With as many controls as rows, the highest z is about the root of 1.5 times the rows.
-        specific = 0.5 - self.provable / 4 / math.sqrt(1.5 * look.rows) if self.provable >= TELLING else 0.5
+        specific = 0.5 - self.demanded / 2 / math.sqrt(1.5 * look.rows) if self.provable >= TELLING else 0.5
         general = 0.5 * math.erfc(UNRELATED / math.sqrt(2 * look.rows)) if self.must_align else 0.5
         return specific, general

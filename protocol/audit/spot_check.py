@@ -28,8 +28,17 @@ MAX_MEMBERS = 12
 FEWEST_URGENT = 2
 """A check has room for so many urgent members, even if it then takes longer than a round."""
 
-Claims = Mapping[int, Sequence[Span]]
-"""The stated samples of members, by their index in the roster."""
+
+class Claim(NamedTuple):
+    """What a member states of its work in a commit."""
+
+    spans: Sequence[Span]
+    steps: int
+    """Its inner steps, up to those of a planned round. Otherwise a cheat could state so many that it had no equal."""
+
+    @property
+    def rows(self) -> int:
+        return units_in(self.spans)
 
 
 class Candidate(NamedTuple):
@@ -82,21 +91,22 @@ def rows_for(candidates: Mapping[int, Candidate], budget: int, random: np.random
 async def spot_check(
     prober: Prober,
     sent: Contributions,
-    claims: Claims,
+    claims: Mapping[int, Claim],
     rows: Mapping[int, int],
     halves: Mapping[int, int],
     random: np.random.Generator,
 ) -> tuple[dict[int, Look], int]:
     """Look at so many ``rows`` of each member, and return the looks and the number of all probes."""
-    has_controls = await prober.epoch_units() >= FEW_ROUNDS * sum(map(units_in, claims.values()))
+    has_controls = await prober.epoch_units() >= FEW_ROUNDS * sum(claim.rows for claim in claims.values())
     looks = {}
     probes = 0
     for number, count in rows.items():
-        drawn = await prober.draw(claims[number], count, random)
+        claim = claims[number]
+        drawn = await prober.draw(claim.spans, count, random)
         if not has_controls:
             drawn = Drawn(drawn.rows, [])
         update = partial(sent.values, number)
         match = await prober.match(sent.weights, sent.places, update, drawn, halves[number], random)
-        looks[number] = Look.of(match, units_in(claims[number]))
+        looks[number] = Look.of(match, claim.rows, claim.steps)
         probes += len(drawn.rows) + len(drawn.controls)
     return looks, probes

@@ -25,9 +25,9 @@ TINY = {
     "api_step": ("--parameters 1000 --steps 5", ""),
     "api_trainer": ("--rounds 1 --inner-steps 2", ""),
     "audits": (
-        "--seeds 1 --rounds 2 --case AdamW",
+        "--seeds 1 --rounds 2 --case AdamW --case noise --case 'code and a log'",
         "from concurrent.futures import ThreadPoolExecutor; "
-        "bench.ProcessPoolExecutor = lambda *_: ThreadPoolExecutor(1); bench.ROUNDS, bench.CONDUCTS = 2, ['noise']",
+        "bench.ProcessPoolExecutor = lambda *_: ThreadPoolExecutor(1); bench.ROUNDS = bench.LONG_ROUNDS = 2",
     ),
     "codec_levels": ("--rounds 1 --only int8", "bench.STEPS = 2"),
     "codec_loss": ("--seeds 1", "bench.CASES = {name: bench.Trial(peers=3, rounds=2) for name in bench.CASES}"),
@@ -98,7 +98,7 @@ TINY = {
     "plan links": ("--seconds 25", "bench.LINKS = bench.LINKS[1:2]"),
     "plan optimizer": ("--presets demo", ""),
     "plan traffic": ("--presets demo", ""),
-    "probes strength": ("--preset demo --layers 1 --rows 10", "bench.STEPS = bench.WARM_STEPS = 2"),
+    "probes strength": ("--preset demo --layers 1 --looks 1", "bench.STEPS = bench.WARM_STEPS = 2"),
     "probes time": ("--preset demo --rows 1", ""),
     "race": (
         "--tokens 50000 --conditions equal --systems hivemind",
@@ -120,7 +120,7 @@ TINY = {
     "step.passes padding": ("--family lfm2 --steps 1", "bench.CONTEXT = 128"),
     "utilisation": ("--seconds 8 --peers 2 --preset demo --steps 8 --fragments 2 --overlap 2 --congestion reno", ""),
     "homes": ("--nodes 3 --ports 0 --preset demo --rounds 1", "bench.SETTLING = bench.EARNING = 1"),
-    "verdicts": ("--row 1 --check 1 --trials 2 -- --preset 10m --nodes 3 --days 1", ""),
+    "verdicts": ("--row 1 --look 1 --trials 2 -- --preset 10m --nodes 3 --days 1", ""),
     "volunteers.by_date": ("--planned 2 --steps 20 --seeds 1 --jobs 1 --cases self-tuned replanned", ""),
     "volunteers.crowd": ("--tokens 15000 --seeds 1 --cases 3 attacked", ""),
     "volunteers.goodput": (

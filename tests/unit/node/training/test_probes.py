@@ -43,7 +43,7 @@ def match_of(prober, start, update, *, half=0, units=(TRAINED, CONTROLS)):
 
 
 def look_at(toy, start, update, **options):
-    return Look.of(match_of(toy.prober(), start, update, **options), len(TRAINED))
+    return Look.of(match_of(toy.prober(), start, update, **options), len(TRAINED), 10)
 
 
 @pytest.mark.parametrize("half", [0, 1])
@@ -107,7 +107,7 @@ def test_rows_that_repeat_are_not_expected_to_be_found(trained):
         return dict.fromkeys(rows, same_row)
 
     override(prober, "_read", read)
-    look = Look.of(match_of(prober, start, update), len(TRAINED))
+    look = Look.of(match_of(prober, start, update), len(TRAINED), 10)
     assert (look.predicted < 0.1, look.is_aligned_if_honest) == (True, False)
 
 

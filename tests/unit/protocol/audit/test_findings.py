@@ -11,8 +11,8 @@ from atoll.protocol.audit.look import Look, Standard
 from atoll.protocol.audit.prober import Match
 
 
-def look(z, predicted=5.0, alignment=15.0):
-    return Look(rows=32, z=z, predicted=predicted, alignment=alignment, is_aligned_if_honest=predicted >= 3.5)
+def look(z, predicted=5.0, alignment=15.0, steps=10):
+    return Look(32, steps, z, predicted, alignment, is_aligned_if_honest=predicted >= 3.5)
 
 
 HONEST = look(4.5)
@@ -52,19 +52,19 @@ def match(shift, rows=32, controls=32, distinctness=30.0, seed=0):
 def test_the_z_is_that_of_the_mann_whitney_test():
     found = match(0.7, controls=25)
     reference = mannwhitneyu(*found[:2], alternative="greater", use_continuity=False, method="asymptotic")
-    assert Look.of(found, 400).z == pytest.approx(norm.isf(reference.pvalue))
+    assert Look.of(found, 400, 10).z == pytest.approx(norm.isf(reference.pvalue))
 
 
 @pytest.mark.parametrize("claimed", [100, 900, 10_000])
 def test_the_prediction_is_the_mean_z_of_rows_that_stand_out_by_their_findability(claimed):
-    looks = [Look.of(match(30 / math.sqrt(claimed), seed=seed), claimed) for seed in range(200)]
+    looks = [Look.of(match(30 / math.sqrt(claimed), seed=seed), claimed, 10) for seed in range(200)]
     assert np.mean([one.z for one in looks]) == pytest.approx(looks[0].predicted, abs=0.2)
 
 
 def test_few_probes_identical_rows_and_missing_controls_predict_nothing():
     for found in match(0, rows=4, controls=4), match(0, distinctness=0.0), match(0, rows=0, controls=0):
-        assert (Look.of(found, 40).predicted, Look.of(found, 40).is_aligned_if_honest) == (0, False)
-    alone = Look.of(match(0, controls=0), 40)
+        assert (Look.of(found, 40, 10).predicted, Look.of(found, 40, 10).is_aligned_if_honest) == (0, False)
+    alone = Look.of(match(0, controls=0), 40, 10)
     assert (alone.z, alone.predicted, alone.is_aligned_if_honest, alone.alignment) == (0, 0, True, 7.0)
 
 
@@ -110,6 +110,19 @@ def test_a_minority_that_forges_its_updates_cannot_raise_the_standard():
     assert Standard.of(HONEST, 3.0, [forged]).provable == HONEST.predicted
 
 
+def test_members_with_very_short_rounds_set_no_standard():
+    """With LoRA or AdamW, the rows of one step are all found, and those of ten steps hardly."""
+    weak = look(1.0, alignment=2.0)
+    run = Run()
+    assert run.checks_until_named(weak, look(5.0, steps=4)) == math.inf
+    assert run.check(look(1.0), look(5.0, steps=4)) == "passed"
+    assert Run().checks_until_named(weak, look(5.0, steps=5)) == 3
+
+
+def test_rows_that_are_clearly_found_never_count_against_their_member():
+    assert Run().checks_until_named(look(2.5, predicted=9.0), look(9.0, predicted=9.0)) == math.inf
+
+
 @pytest.mark.parametrize("predicted", [2.5, 4.0, 6.0])
 def test_honest_work_that_reaches_less_than_the_others_is_not_named(predicted):
     random = np.random.default_rng(0)
@@ -134,6 +147,8 @@ def test_a_member_is_unfound_only_while_others_pass():
     run = Run()
     for witness in HONEST, HARD, HONEST:
         run.check(HARD, witness)
-    assert (run.a.unpassed, run.a.unfound) == (3, 2)
+    assert (run.a.unpassed, run.a.unfound, run.a.unconfirmed) == (3, 2, 3)
+    run.check(look(0.0, predicted=1.0))
+    assert (run.a.unpassed, run.a.unfound, run.a.unconfirmed) == (0, 0, 4)
     run.check(HONEST)
-    assert (run.a.unpassed, run.a.unfound) == (0, 0)
+    assert run.a.unconfirmed == 0

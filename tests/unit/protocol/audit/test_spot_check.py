@@ -11,6 +11,7 @@ from atoll.protocol.audit.spot_check import (
     MAX_MEMBERS,
     ROWS,
     Candidate,
+    Claim,
     rows_for,
     rows_of_look,
     spot_check,
@@ -36,7 +37,7 @@ def noise():
 
 def look_at(sent, prober=None):
     contributions = SimpleNamespace(weights=None, places=[slice(0, SIZE)], values=lambda number, place: sent[place])
-    arguments = contributions, {0: [Span(0, UNITS)]}, {0: 80}, {0: 0}, np.random.default_rng(0)
+    arguments = contributions, {0: Claim([Span(0, UNITS)], STEPS)}, {0: 80}, {0: 0}, np.random.default_rng(0)
     looks, probes = asyncio.run(spot_check(prober or ArithmeticProber(SIZE), *arguments))
     return looks[0], probes
 
