@@ -1,4 +1,4 @@
-"""Finds the gradient of a single row in members' updates (docs/spec/audits.md, A probe).
+"""Finds the gradient of a single row in a member's update (docs/spec/audits.md, A look).
 
 An update is nearly a sum of its rows' gradients, which are nearly orthogonal apart from a few directions that the rows
 of a file share. *Whitening* damps those directions: as in Shampoo (arXiv:1802.09568), each matrix is multiplied on both

@@ -64,4 +64,4 @@ LrOption = Annotated[
     option("--lr", "The optimizer's peak learning rate.", group=TRAINING, default="depends on what is trained"),
 ]
 ForceOption = Annotated[bool, option("--force", "Overwrite the file of --output.")]
-AdmitOption = Annotated[str | None, setting("--admit", "Who may join. With earned, strangers have to pass an audit.")]
+AdmitOption = Annotated[str | None, setting("--admit", "Who may join. With earned, strangers have to pass audits.")]
