@@ -117,7 +117,7 @@ class TurnsMomentum(Way):
     def reduce(self, name: str, xs: list[Floats], momentum: Floats) -> tuple[list[Floats], Floats]:
         right = self.kept[name] = not self.kept.get(name, False)
         m, n = xs[0].shape
-        part = lowrank.Segment(lowrank.Piece(0, m, n, 1), self.rank, 0, 0, 0)
+        part = lowrank.Segment(lowrank.MatrixPiece(0, m, n, 1), self.rank, 0, 0, 0)
         found = lowrank.directions([part], np.ascontiguousarray(momentum).reshape(-1))[0]
         assert found is not None
         u, q = found
@@ -131,7 +131,7 @@ class TurnsMomentum(Way):
 class Momentum(Way):
     def reduce(self, name: str, xs: list[Floats], momentum: Floats) -> tuple[list[Floats], Floats]:
         m, n = xs[0].shape
-        parts = lowrank.segments((lowrank.Piece(0, m, n, zlib.crc32(name.encode()) % 1000),), self.rank)
+        parts = lowrank.segments((lowrank.MatrixPiece(0, m, n, zlib.crc32(name.encode()) % 1000),), self.rank)
         found = lowrank.directions(parts, np.ascontiguousarray(momentum).reshape(-1))
 
         def out(values: Floats) -> Floats:

@@ -18,7 +18,7 @@ from atoll.protocol.watch.about import is_public_url
 
 if TYPE_CHECKING:
     from atoll.protocol.rules.manifest import Manifest
-    from atoll.protocol.watch.links import Link
+    from atoll.protocol.watch.links import LinkStatus
 
     from .compute.use import ComputeUse
 
@@ -156,7 +156,7 @@ def _month_and_day(daily: float) -> str:
 
 def describe_bandwidth(
     round_bytes: int,
-    links: Sequence[Link],
+    links: Sequence[LinkStatus],
     use: ComputeUse | None,
     step_seconds: float | None,
     planned: str | None = None,

@@ -7,7 +7,7 @@ from typing import Literal
 import msgspec
 
 from atoll.protocol.watch.lies import LieRow
-from atoll.protocol.watch.links import Link
+from atoll.protocol.watch.links import LinkStatus
 from atoll.protocol.watch.outlook import Outlook
 
 from .attendance.outlook import Timetable
@@ -153,7 +153,7 @@ class PeerRow(msgspec.Struct, frozen=True):
     upload: float = 0.0
     """With ``download``, the rates in its record."""
     download: float = 0.0
-    link: Link | None = None
+    link: LinkStatus | None = None
     needs: tuple[int, int, int] | None = None
     tokens_per_sample: float = 0.0
     box: str | None = None

@@ -34,7 +34,7 @@ from atoll.protocol.engine.peer import Peer
 from atoll.protocol.libp2p.streams.frames import FrameStream
 from atoll.protocol.rules.averaged_chunk import pack
 from atoll.protocol.rules.commits import bitmap, members_in
-from atoll.protocol.sim.links import HEADER, Piece
+from atoll.protocol.sim.links import HEADER, ByteRun
 from atoll.protocol.sim.stream import SimStream
 from atoll.protocol.wire.control_messages import Invite
 from atoll.protocol.wire.messages import (
@@ -171,7 +171,7 @@ class Wire:
         """So many bytes of a frame leave, on the simulated network, whose streams send whole ones only."""
         assert isinstance(self.stream, SimStream)
         pipe, now = self.stream.outgoing, asyncio.get_running_loop().time()
-        piece = Piece(pipe, count)
+        piece = ByteRun(pipe, count)
         piece.head = size
         pipe.accepted += count
         pipe.transmitted += count

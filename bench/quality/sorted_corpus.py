@@ -44,7 +44,7 @@ from atoll.node.training.evaluate import Evaluator
 from atoll.protocol.diloco.outer_step import outer_step
 from atoll.protocol.rules.allotments import allot
 from atoll.protocol.rules.group_share import tag_of
-from atoll.protocol.sync.file_list import Piece
+from atoll.protocol.sync.file_list import FilePiece
 
 LANGUAGES = ("bg", "de", "es", "fr", "ja", "ko", "pl", "tr")
 LANGUAGE_BYTES, TEST_BYTES, FILES = 131_072, 8192, 16
@@ -203,7 +203,7 @@ def download_ratios(files: int, megabytes: int, nodes: int, epochs: float, sampl
     """Return the downloads of all nodes over their need, and the highest of any node over its allowance."""
     size = megabytes * 1_000_000
     shard = Shard(1, size // 3, max(2 * size // shard_size(files * size), 1))
-    index = Index(1, [IndexedFile("", [Piece(size, "")])] * files, [shard] * files)
+    index = Index(1, [IndexedFile("", [FilePiece(size, "")])] * files, [shard] * files)
     schedule = Schedule(index, 2048, 0, 8192, mix_bytes=DataConfig(sampling=sampling).mix_bytes)
     if sampling == 2:
         mix_mb = affordable_mix_mb(schedule, int(epochs * schedule.units), schedule.units, nodes)

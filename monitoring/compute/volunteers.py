@@ -7,7 +7,7 @@ from typing import Literal
 
 import msgspec
 
-from atoll.protocol.watch.links import Link
+from atoll.protocol.watch.links import LinkStatus
 from atoll.protocol.watch.messages import Status
 from atoll.protocol.wire.peer_records import Record
 
@@ -28,7 +28,7 @@ class Volunteer(msgspec.Struct, frozen=True):
     upload: float = 0.0
     download: float = 0.0
     is_reachable: bool = False
-    link: Link | None = None
+    link: LinkStatus | None = None
 
     @property
     def is_slow(self) -> bool:

@@ -15,7 +15,7 @@ from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError, DataUnavailable
 from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import SCHEME as SCHEME
-from atoll.protocol.sync.file_list import Piece, split_paths
+from atoll.protocol.sync.file_list import FilePiece, split_paths
 
 from .candidates import Candidate
 from .formats.columns import NAMES
@@ -111,7 +111,7 @@ def survey_hub(config: DataConfig, tokenizer: Tokenizer | None, adjust: Adjust =
         raise DataError(f"{config.val_path} has no data files; correct --val-data")
     _check_listing(config.model_copy(update={"revision": info.sha}), selection.files, is_gated=bool(info.gated))
     has_answers = _check_card(name, info.card_data, config)
-    files = [IndexedFile(file.name, [Piece(file.size, file.digest)]) for file in selection.files]
+    files = [IndexedFile(file.name, [FilePiece(file.size, file.digest)]) for file in selection.files]
     size = shard_size(sum(file.size for file in files))
     train_files = sum(file.split == "train" for file in selection.files)
     shards = []
@@ -196,7 +196,7 @@ def check_sources(config: DataConfig, index: Index) -> None:
         check_access(*address_of(config, file))
 
 
-def download(config: DataConfig, name: str, piece: Piece, target: Path) -> None:
+def download(config: DataConfig, name: str, piece: FilePiece, target: Path) -> None:
     """Download a file to ``target`` and verify it. An interrupted download is resumed from ``target`` + ``.part``.
 
     Raises:

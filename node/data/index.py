@@ -14,7 +14,7 @@ from typing import Annotated, Literal, NamedTuple
 import msgspec
 
 from atoll.protocol.base.errors import DataError
-from atoll.protocol.sync.file_list import ListedFile, Piece
+from atoll.protocol.sync.file_list import FilePiece, ListedFile
 
 SHARD_BYTES = 1 << 21
 """The usual size of a shard. It is larger where a data set would otherwise have more than :data:`SHARDS` shards."""
@@ -55,7 +55,7 @@ class Member(NamedTuple):
     file: IndexedFile
     number: int
     offset: int
-    piece: Piece
+    piece: FilePiece
 
 
 class Index(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -14,7 +14,7 @@ import msgspec
 from atoll.node.models.data_config import DataConfig, parse_weights
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
-from atoll.protocol.sync.file_list import OnProgress, Piece, hash_range, split_paths
+from atoll.protocol.sync.file_list import FilePiece, OnProgress, hash_range, split_paths
 
 from .candidates import Candidate, Selection
 from .formats.columns import NEEDED_ROW
@@ -169,7 +169,7 @@ def survey_local(
     for file, path in zip(selection.files, paths, strict=True):
         pieces = []
         for offset, length in cut_file(file, path, size):
-            pieces.append(Piece(length, hash_range(path, hashlib.sha256(), offset, length)))
+            pieces.append(FilePiece(length, hash_range(path, hashlib.sha256(), offset, length)))
             on_progress((done := done + length) // 2, total)
         files.append(IndexedFile(file.name, pieces, file.column))
     documents = dict.fromkeys((file.name for file in files), 0)

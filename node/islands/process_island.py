@@ -28,7 +28,7 @@ from atoll.protocol.wire.messages import Span
 from .encoding.device_encoder import TrainerEncoder
 from .ranks.world import WorldSupervisor
 from .shared_memory import Counters, SavedProgress
-from .trainer.channel import Encoded, Freeze, Frozen, Move, Moved, Piece, Ready, Resume
+from .trainer.channel import Encoded, Freeze, Frozen, Move, Moved, ReadResult, Ready, Resume
 from .trainer.lease_gate import Feed
 from .trainer.leases import Leases, Orders, Spending, Tally
 from .trainer.supervisor import SKIPS_BEFORE_WARNING, Hooks, Supervisor
@@ -485,7 +485,7 @@ class TrainerProcess(Island):
         elif not ready.encodes:
             self.encoder = None
 
-    def _on_reply(self, message: Encoded | Piece) -> None:
+    def _on_reply(self, message: Encoded | ReadResult) -> None:
         if self.encoder is not None:
             self.encoder.answered(message)
 

@@ -25,7 +25,7 @@ from atoll.protocol.membership.names import fetch_names
 from atoll.protocol.membership.server_disks import full_disks
 from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.watch.lies import LieRow, ask_lies
-from atoll.protocol.watch.links import Link
+from atoll.protocol.watch.links import LinkStatus
 from atoll.protocol.watch.messages import known_reachability
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.messages import GENESIS
@@ -403,7 +403,7 @@ class RunClient:
         await asyncio.gather(*map(poll, _to_poll(present)))
         rests: dict[str, str] = {}
         reasons: dict[str, str] = {}
-        links: dict[str, Link] = {}
+        links: dict[str, LinkStatus] = {}
         for peer, status in statuses.items():
             reason = status.reason
             if status.details and status.details.rest:  # Why a node rests replaces why its peer waits.

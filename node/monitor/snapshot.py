@@ -15,7 +15,7 @@ from atoll.monitoring.view import judgements
 from atoll.monitoring.view.model import RunView
 from atoll.monitoring.view.page import audit_fields, outlook_json
 from atoll.protocol.watch.lies import LieRow
-from atoll.protocol.watch.links import Link, link_fields
+from atoll.protocol.watch.links import LinkStatus, link_fields
 from atoll.protocol.watch.messages import known_reachability
 from atoll.protocol.watch.outlook import Outlook
 from atoll.protocol.wire.address import RunAddress
@@ -76,7 +76,7 @@ class Snapshot:
     announcement: AnnouncementRow | None = None
     start: Head = GENESIS
     """The head before the phase's first commit."""
-    links: Mapping[str, Link] = field(default_factory=dict)
+    links: Mapping[str, LinkStatus] = field(default_factory=dict)
     """For each node that answered, how its link keeps up with the rounds."""
     rests: Mapping[str, str] = field(default_factory=dict)
     """For each node that rests, the state to show."""

@@ -21,7 +21,7 @@ CHUNK = 1 << 22
 T = TypeVar("T")
 
 
-class Piece(NamedTuple):
+class ShardRange(NamedTuple):
     """A range of the flat vector that lies in one rank's shard of one tensor."""
 
     rank: int
@@ -115,7 +115,7 @@ class ShardedNetwork(nn.Module):
                 dist.recv(given, 0)
                 yield values, given
 
-    def _pieces(self, start: int, stop: int) -> Iterator[Piece]:
+    def _pieces(self, start: int, stop: int) -> Iterator[ShardRange]:
         offset = 0
         for name, shape in self.shapes.items():
             columns = shape.numel() // shape[0]
@@ -125,7 +125,7 @@ class ShardedNetwork(nn.Module):
                 for at in range(max(first, start), min(last, stop), CHUNK):
                     end = min(at + CHUNK, last, stop)
                     mine = self.named[name].detach().view(-1) if rank == self._ranks.rank else None
-                    yield Piece(rank, slice(at, end), None if mine is None else mine[at - first : end - first])
+                    yield ShardRange(rank, slice(at, end), None if mine is None else mine[at - first : end - first])
             offset += shape.numel()
 
 

@@ -7,7 +7,7 @@ from array import array
 from bisect import bisect_right
 from collections.abc import Callable
 
-from .packs import Link
+from .packs import ChainPlace
 from .reader import SHORT, Key, Reader
 
 READS = 32
@@ -57,7 +57,7 @@ class Ancestry:
                     self._put(link)
         return key.height + 1
 
-    def _put(self, link: Link) -> None:
+    def _put(self, link: ChainPlace) -> None:
         height = link.height
         if (missing := height + 2 - len(self._is_joined)) > 0:
             self._shorts += bytes(SHORT * missing)

@@ -24,7 +24,7 @@ _MAX_INDEX = 1 << 24
 _NAME = re.compile(r"lineage/(\d{12})\.pack")
 
 
-class Link(msgspec.Struct, array_like=True, frozen=True):
+class ChainPlace(msgspec.Struct, array_like=True, frozen=True):
     """A commit's place in its chain. ``short`` and ``parent`` are the first bytes of its id and of its parent's."""
 
     height: int
@@ -36,7 +36,7 @@ class Link(msgspec.Struct, array_like=True, frozen=True):
 class Packed(msgspec.Struct, array_like=True, frozen=True):
     """An entry of a pack's index."""
 
-    link: Link
+    link: ChainPlace
     is_signed: bool
     size: int
 

@@ -19,7 +19,7 @@ from atoll.protocol.base.errors import CheckpointError, PeerMisbehaved, StateErr
 from atoll.protocol.storage.commit_log import MAX_COMMIT, read_entry
 from atoll.protocol.wire.messages import Body, Commit, decode, encode, hash_of
 
-from .packs import Link, Packed, pack_in_name, pack_name, pack_of, read_index
+from .packs import ChainPlace, Packed, pack_in_name, pack_name, pack_of, read_index
 
 SHORT = 8
 """Bytes of a commit id that file names contain."""
@@ -70,10 +70,10 @@ class Stored(NamedTuple):
             raise PeerMisbehaved("its content does not match its id")
         return commit
 
-    def link(self) -> Link:
+    def link(self) -> ChainPlace:
         """Return the commit's place in its chain. Raises :class:`PeerMisbehaved` like :meth:`commit`."""
         body = self.commit().body
-        return Link(*self.key, Key.before(body).short, body.outer_step)
+        return ChainPlace(*self.key, Key.before(body).short, body.outer_step)
 
 
 def unsigned(key: Key, body: bytes) -> Stored:
@@ -219,7 +219,7 @@ class Reader:
         loose = max((key for key in self.loose() if key.height < height), default=Key(0, bytes(SHORT)))
         return next(self._packed_keys(loose.height + 1, height - 1), loose)
 
-    def links(self, key: Key) -> list[Link]:
+    def links(self, key: Key) -> list[ChainPlace]:
         """Return a commit's link, and those of its ancestors in the same pack. There are none if it is unreadable."""
         packed = {key_of(entry): entry.link for entry in self.packed(pack_of(key.height))}
         links = []

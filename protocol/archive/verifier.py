@@ -157,7 +157,7 @@ class Source(Protocol):
         """Check the stored files against their own hashes, including those that the replay will not read."""
 
 
-class _Link(NamedTuple):
+class _ValidCommit(NamedTuple):
     """What the replay needs to know about a valid commit."""
 
     key: Key
@@ -198,7 +198,7 @@ class Verifier:
         self._offload = offload
         self._on_progress = on_progress
         self._report = Report()
-        self._links: list[_Link] = []
+        self._links: list[_ValidCommit] = []
         """The valid commits, newest first."""
         self._child: Body | None = None
         """The last commit that was checked, if it is valid."""
@@ -318,7 +318,7 @@ class Verifier:
             if body.chunks:
                 report.first_steps[box] = before.head.outer_step
         report.influence.add(body, before.head.outer_step, manifest)
-        self._links.append(_Link(stored.key, commit_id, body.parent, body.state))
+        self._links.append(_ValidCommit(stored.key, commit_id, body.parent, body.state))
         self._child = body
         return body
 
@@ -359,7 +359,7 @@ class Verifier:
                 await self._state_at(self._links[0].key, digest, is_needed=False)
         self._on_progress("replay", len(self._links), len(self._links))
 
-    async def _body(self, link: _Link) -> Body | None:
+    async def _body(self, link: _ValidCommit) -> Body | None:
         """Read a verified commit again. Returns None if a running peer has pruned it meanwhile."""
         for stored in await self._source.commits(link.key, 1):
             if stored.key == link.key and stored.data and hash_of(body := stored.commit().body) == link.id:
@@ -395,7 +395,7 @@ class Verifier:
         self._report.checkpoints.append(key.height)
         return state
 
-    async def _apply(self, replica: Replica, link: _Link, body: Body) -> bool:
+    async def _apply(self, replica: Replica, link: _ValidCommit, body: Body) -> bool:
         """Apply one commit, and return False if its averages are missing or invalid."""
         chunks = await self._source.averages(link.key, body) if body.chunks else []
         if chunks is None:

@@ -14,7 +14,7 @@ from itertools import accumulate, chain
 from typing import Literal
 
 from .layout import ChunkLayout, FragmentedLayout
-from .lowrank import LowRankLayout, Piece, cut
+from .lowrank import LowRankLayout, MatrixPiece, cut
 
 Packing = Literal["balanced", "strided"]
 Layers = Sequence[Sequence[int]]
@@ -112,7 +112,7 @@ def _listed_layout(
     if not set(borders) <= set(accumulate(sizes, initial=0)):
         raise ValueError("state.exact and state.buffers must consist of whole tensors of state.layers")
     spans: list[tuple[int, int]] = []
-    pieces: list[tuple[Piece, ...]] = []
+    pieces: list[tuple[MatrixPiece, ...]] = []
     members: list[list[int]] = [[] for _ in range(fragments)]
     chosen = pack(layers, fragments, packing)
     at = tensor = 0
@@ -127,9 +127,9 @@ def _listed_layout(
         if rank:
             for inside in cut(sizes[first:tensor], columns[first:tensor], most):
                 number, start = sum(map(len, pieces)), at
-                found: list[Piece] = []
+                found: list[MatrixPiece] = []
                 for size, width in inside:
-                    found.append(Piece(at - start, size // width, width, number + len(found)))
+                    found.append(MatrixPiece(at - start, size // width, width, number + len(found)))
                     at += size
                 pieces.append(tuple(found))
                 members[fragment].append(len(spans))

@@ -57,7 +57,7 @@ def largest_rank(shapes: Sequence[tuple[int, int]]) -> int:
 
 
 @dataclass(frozen=True)
-class Piece:
+class MatrixPiece:
     """The part of one tensor that lies in one chunk: the whole tensor or some of its rows."""
 
     at: int
@@ -77,7 +77,7 @@ class Piece:
 class Segment:
     """A piece and the position of its values in the chunk's payload."""
 
-    piece: Piece
+    piece: MatrixPiece
     rank: int
     """The rank of the factors, or 0 if the piece is sent unfactored."""
     left: int
@@ -88,7 +88,7 @@ class Segment:
 
 
 @lru_cache(maxsize=4096)
-def segments(pieces: tuple[Piece, ...], rank: int) -> tuple[Segment, ...]:
+def segments(pieces: tuple[MatrixPiece, ...], rank: int) -> tuple[Segment, ...]:
     """Lay out a chunk's pieces in its payload. The gaps before block boundaries are padded with zeros."""
     found = []
     at = 0
@@ -113,7 +113,7 @@ class LowRankLayout(FragmentedLayout):
         rank: The rank of the factors, unless a round specifies another.
     """
 
-    pieces: tuple[tuple[Piece, ...], ...] = field(repr=False)
+    pieces: tuple[tuple[MatrixPiece, ...], ...] = field(repr=False)
     rank: int
 
     def wire(self, fragment: int, rank: int = 0) -> ChunkLayout:

@@ -66,7 +66,7 @@ def message_limit(chunks: int) -> int:
 
 
 @dataclass
-class _Link:
+class _Outbox:
     """The outgoing stream to one peer, and the messages that wait for it."""
 
     queue: deque[bytes] = field(default_factory=deque)
@@ -127,7 +127,7 @@ class Messenger:
         self._lost = lost
         self._idle = idle
         self._closed = False
-        self._links: dict[PeerId, _Link] = {}
+        self._links: dict[PeerId, _Outbox] = {}
         self._streams: dict[PeerId, dict[int, Stream]] = {}
         self._incoming: dict[PeerId, list[Stream]] = {}
         """Each peer's incoming control streams, newest last."""
@@ -262,7 +262,7 @@ class Messenger:
             return  # incoming streams are served until the transport closes, so handlers may still post replies
         link = self._links.get(peer)
         if link is None:
-            link = self._links[peer] = _Link()
+            link = self._links[peer] = _Outbox()
         if len(link.queue) >= QUEUE_LIMIT:
             link.queue.popleft()
         if link.stream is not None and not (link.queue or link.is_stale) and link.stream.offer(data):
@@ -273,7 +273,7 @@ class Messenger:
         if link.task is None or link.task.done():
             link.task = asyncio.get_running_loop().create_task(self._send(peer, link), name=f"control to {peer}")
 
-    async def _send(self, peer: PeerId, link: _Link) -> None:
+    async def _send(self, peer: PeerId, link: _Outbox) -> None:
         """Send one peer's queued messages. The task ends after the idle timeout."""
         is_redial = False
         try:
@@ -327,7 +327,7 @@ class Messenger:
         finally:
             await link.close_stream()
 
-    async def _replace_stream(self, peer: PeerId, link: _Link) -> None:
+    async def _replace_stream(self, peer: PeerId, link: _Outbox) -> None:
         """Renew a stream. If no other can be opened, the old one stays, and the next message tries again."""
         try:
             stream = await self._transport.open(peer, PROTOCOL, timeout=self._silence)

@@ -22,7 +22,7 @@ from .box import Box, neighbour_in_box
 from .census import COMPUTING, Census, is_apart
 from .frames import GREETING_LIMIT, PROTOCOL, Decline, Greeting, Hello, frame_limit
 from .lane import Side
-from .link import Link
+from .link import LaneStream
 from .member import LaneMember
 
 DIALLED = 3
@@ -250,10 +250,10 @@ class Forming:
             return None
         return Side(hello.stage - self._lane.stage)
 
-    def _attach(self, side: Side, stream: Stream) -> Link:
+    def _attach(self, side: Side, stream: Stream) -> LaneStream:
         stages = self._manifest.whole.stages
         limit = frame_limit(stages.activations, self._member.compute.shape)
-        link = Link(stream, silence=self._silence, limit=limit, backlog=8 * stages.in_flight + 32)
+        link = LaneStream(stream, silence=self._silence, limit=limit, backlog=8 * stages.in_flight + 32)
         self._failed.discard(stream.peer)
         if (displaced := self._lane.links.get(side)) is not None:
             displaced.end(StreamClosed("a node of the same box has taken its place"))
@@ -264,7 +264,7 @@ class Forming:
         self._wake.set()
         return link
 
-    async def _keep(self, side: Side, link: Link) -> None:
+    async def _keep(self, side: Side, link: LaneStream) -> None:
         """Run a link until it ends."""
         try:
             error = await link.run(partial(self._member.receive, side, link))

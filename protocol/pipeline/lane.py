@@ -9,7 +9,7 @@ from atoll.protocol.base.errors import PeerMisbehaved, StreamClosed
 from atoll.protocol.wire.transport import PeerId
 
 from .frames import Beat, Mate
-from .link import Link
+from .link import LaneStream
 
 
 class Side(IntEnum):
@@ -30,7 +30,7 @@ class Lane:
 
     def __init__(self, peer: PeerId, stage: int, count: int) -> None:
         self.stage, self.count = stage, count
-        self.links: dict[Side, Link] = {}
+        self.links: dict[Side, LaneStream] = {}
         self.own = Mate(peer, 0, 0, False)
         self.observers: list[Callable[[], None]] = []
         """Called after every change."""
@@ -67,11 +67,11 @@ class Lane:
         behind = [mate for mate in members if mate.target < target]
         return bool(behind) and all(mate.has_tokens for mate in behind)
 
-    def attach(self, side: Side, link: Link) -> None:
+    def attach(self, side: Side, link: LaneStream) -> None:
         self.links[side] = link
         self._changed()
 
-    def detach(self, side: Side, link: Link) -> None:
+    def detach(self, side: Side, link: LaneStream) -> None:
         """Remove a link that has ended. The later stages are released if they have lost the first one."""
         if self.links.get(side) is not link:
             return

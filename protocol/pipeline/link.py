@@ -17,7 +17,7 @@ BEATS = 4
 """The number of heartbeats in a failure timeout."""
 
 
-class Link:
+class LaneStream:
     """An established link. :meth:`send` never waits, so computing and sending overlap.
 
     Args:

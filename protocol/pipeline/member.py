@@ -26,7 +26,7 @@ from atoll.protocol.wire.transport import Transport
 from .compute import Compute, Spans
 from .frames import Backward, Beat, Forward, Frame, Mate, check_values
 from .lane import Lane, Side
-from .link import Link
+from .link import LaneStream
 from .steps import Steps, Work
 
 SMOOTHING = 0.1
@@ -97,7 +97,7 @@ class LaneMember(Island):
                     continue
             await self._wake.wait(self._manifest.round.silence)
 
-    async def receive(self, side: Side, link: Link, frame: Frame) -> None:
+    async def receive(self, side: Side, link: LaneStream, frame: Frame) -> None:
         """Take in a neighbour's frame. Raises :class:`PeerMisbehaved` if it is invalid."""
         if isinstance(frame, Forward | Backward):
             if len(frame.activations if isinstance(frame, Forward) else frame.gradient) <= INLINE_BYTES:

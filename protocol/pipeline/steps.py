@@ -20,7 +20,7 @@ from atoll.protocol.base.errors import NonFinite, Overflow, PeerMisbehaved
 from .compute import Compute, StepShape
 from .frames import IGNORED, Apply, Backward, Cancel, Forward, PackedForward, Size, are_norms
 from .lane import Lane, Side
-from .link import Link
+from .link import LaneStream
 
 Work = Callable[[], Awaitable[None]]
 
@@ -44,8 +44,8 @@ def _positions(frame: Forward) -> tuple[bytes, ...]:
 @dataclass(eq=False)
 class _Step:
     number: int
-    earlier: Link | None
-    later: Link | None
+    earlier: LaneStream | None
+    later: LaneStream | None
     """The links on which the step began. A neighbour that is linked afterwards knows nothing of it."""
     count: int
     """The number of its micro-batches."""

@@ -28,7 +28,7 @@ RETRANSMIT: Final = 0.2
 """Seconds before the first retransmission; each further one waits twice as long (RFC 6298)."""
 
 
-class Link:
+class OneWayPath:
     """The one-way path from one host to another: its conditions, and the traffic held back while it is cut."""
 
     def __init__(self, loop: SimLoop, rng: random.Random, latency: float, jitter: float, loss: float) -> None:
@@ -90,9 +90,9 @@ class Link:
 class Inflow(Protocol):
     """One direction of a stream, as a downlink sees it."""
 
-    arriving: deque[Piece]
+    arriving: deque[ByteRun]
 
-    def deliver(self, piece: Piece) -> None: ...
+    def deliver(self, piece: ByteRun) -> None: ...
 
 
 class Flow(Inflow, Protocol):
@@ -103,11 +103,11 @@ class Flow(Inflow, Protocol):
     waits_up: bool
 
     def sendable(self) -> bool: ...
-    def take(self) -> Piece: ...
-    def travel(self, piece: Piece, start: float, end: float) -> None: ...
+    def take(self) -> ByteRun: ...
+    def travel(self, piece: ByteRun, start: float, end: float) -> None: ...
 
 
-class Piece(msgspec.Struct, eq=False):
+class ByteRun(msgspec.Struct, eq=False):
     """A run of bytes from one pipe, with the frames that end in it."""
 
     pipe: Inflow
@@ -199,12 +199,12 @@ class Downlink:
         self._cycle = small_turns + 1
         """The turns in a cycle. Bulk data has turn 0, and small messages have the others."""
         self.free_at = 0.0
-        self._current: Piece | None = None
+        self._current: ByteRun | None = None
         self._small: deque[Inflow] = deque()
         self._bulk: deque[Inflow] = deque()
         self._turn = 0
 
-    def offer(self, piece: Piece) -> None:
+    def offer(self, piece: ByteRun) -> None:
         pipe = piece.pipe
         if self._current is None and not self._small and not self._bulk:
             # The downlink may have been idle before this event, so count from the arrival of the first byte.
@@ -238,19 +238,19 @@ class Downlink:
 class Detour:
     """Passes the pieces of one pipe through a relay's queue, and then over ``link`` again to the reader's downlink."""
 
-    def __init__(self, relay: Downlink, link: Link, downlink: Downlink) -> None:
-        self.arriving: deque[Piece] = deque()
+    def __init__(self, relay: Downlink, link: OneWayPath, downlink: Downlink) -> None:
+        self.arriving: deque[ByteRun] = deque()
         self._relay = relay
         self._link = link
         self._downlink = downlink
-        self._pieces: deque[Piece] = deque()
+        self._pieces: deque[ByteRun] = deque()
         """The pieces that are on their way. The relay's queue holds a stand-in of the same size for each."""
 
-    def offer(self, piece: Piece) -> None:
+    def offer(self, piece: ByteRun) -> None:
         self._pieces.append(piece)
-        self._relay.offer(Piece(self, piece.size, earliest=piece.earliest))
+        self._relay.offer(ByteRun(self, piece.size, earliest=piece.earliest))
 
-    def deliver(self, piece: Piece) -> None:
+    def deliver(self, piece: ByteRun) -> None:
         forwarded = self._pieces.popleft()
         loop = self._relay.loop
         when = loop.clock + self._link.latency

@@ -35,7 +35,7 @@ from atoll.protocol.wire.transport import PeerId
 
 from .dht import Record, RecordStore, Validator
 from .host import EPOCH, Dial, Program, SimHost, SimTransport
-from .links import Downlink, Link, Uplink
+from .links import Downlink, OneWayPath, Uplink
 from .loop import SimLoop
 from .loop import run as run_loop
 from .relay import SimRelay
@@ -57,7 +57,7 @@ EventHook = Callable[["SimHost", str, Mapping[str, Any]], None]
 class Cut:
     """A set of cut links. :meth:`heal` undoes this cut and leaves other cuts in place."""
 
-    def __init__(self, network: SimNetwork, links: list[Link]) -> None:
+    def __init__(self, network: SimNetwork, links: list[OneWayPath]) -> None:
         self._network = network
         self.links = links
 
@@ -137,7 +137,7 @@ class SimNetwork(WireObserver):
         self._handshake = handshake
         self._boot_spread = boot_spread
         self._by_peer: dict[PeerId, SimHost] = {}
-        self._links: dict[tuple[str, str], Link] = {}
+        self._links: dict[tuple[str, str], OneWayPath] = {}
         self._boxes: dict[str, tuple[Uplink, Downlink]] = {}
         self._cuts: dict[Cut, None] = {}
         self._hooks: list[EventHook] = []
@@ -272,7 +272,7 @@ class SimNetwork(WireObserver):
                 wire.check_silence()
         self.changed()
 
-    def _broken_circuits(self, cut: set[Link]) -> set[Link]:
+    def _broken_circuits(self, cut: set[OneWayPath]) -> set[OneWayPath]:
         """Return the links between hosts whose traffic passes through the relay, on a way that is ``cut``."""
         if self.relay is None:
             return set()
@@ -299,7 +299,7 @@ class SimNetwork(WireObserver):
         """Return the default one-way latency between two hosts, in seconds."""
         return self._latency if isinstance(self._latency, float | int) else self._latency(source, target)
 
-    def link_between(self, source: str, target: str) -> Link:
+    def link_between(self, source: str, target: str) -> OneWayPath:
         """Return the link from one host to another, creating it on first use."""
         link = self._links.get((source, target))
         if link is None:
@@ -308,7 +308,7 @@ class SimNetwork(WireObserver):
                     raise SimulationError(f"there is no host {name}; add it with .host()")
             is_local = _share_a_box(self.hosts[source], self.hosts[target])
             latency = LOOPBACK if is_local else self.latency_of(source, target)
-            link = self._links[source, target] = Link(self.loop, self.random, latency, self._jitter, self._loss)
+            link = self._links[source, target] = OneWayPath(self.loop, self.random, latency, self._jitter, self._loss)
         return link
 
     # -- schedules and events

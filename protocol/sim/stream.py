@@ -16,7 +16,7 @@ from typing import Protocol
 from atoll.protocol.base.errors import FrameTooLarge, StreamClosed
 from atoll.protocol.wire.transport import DEFAULT_FRAME_LIMIT, PeerId, Stream
 
-from .links import HEADER, PACKET, Detour, Downlink, Link, Piece, Uplink
+from .links import HEADER, PACKET, ByteRun, Detour, Downlink, OneWayPath, Uplink
 from .loop import DEAD, FROZEN, RUNNING, SimHandle, SimLoop, SimProcess
 from .scale import UNSCALED, Scale
 
@@ -91,7 +91,7 @@ class Pipe:
         "writer",
     )
 
-    def __init__(self, writer: SimStream, reader: SimStream, link: Link, back: Link, window: int) -> None:
+    def __init__(self, writer: SimStream, reader: SimStream, link: OneWayPath, back: OneWayPath, window: int) -> None:
         self.writer = writer
         self.reader = reader
         self.link = link
@@ -116,8 +116,8 @@ class Pipe:
         # In transit.
         self._last_arrival = 0.0
         self._deliver_at = 0.0
-        self._held: list[Piece] = []
-        self.arriving: deque[Piece] = deque()
+        self._held: list[ByteRun] = []
+        self.arriving: deque[ByteRun] = deque()
         # The receiver's side.
         self.frames: deque[tuple[int, bytes]] = deque()
         """Received but unread frames, each with the byte count at its end."""
@@ -141,7 +141,7 @@ class Pipe:
             # Fast path for the common case of a small frame on an idle uplink. The queues would give the same result.
             self.accepted += size
             self.transmitted += size
-            piece = Piece(self, size, [frame])
+            piece = ByteRun(self, size, [frame])
             start = self._loop.clock
             uplink.free_at = end = start + size / uplink.rate
             self.travel(piece, start, end)
@@ -178,9 +178,9 @@ class Pipe:
             or room >= min(self._piece_size(), self.accepted - self.transmitted)
         )
 
-    def take(self) -> Piece:
+    def take(self) -> ByteRun:
         """Cut the next piece from the send queue. Call this only if :meth:`sendable` is true."""
-        piece = Piece(self)
+        piece = ByteRun(self)
         queue = self._queue
         if len(queue) == 1 and queue[0] is not None and not self._offset and self.accepted - self.transmitted <= PACKET:
             frame = queue.popleft()  # most pieces are one small message
@@ -212,7 +212,7 @@ class Pipe:
         self.transmitted += piece.size
         return piece
 
-    def travel(self, piece: Piece, start: float, end: float) -> None:
+    def travel(self, piece: ByteRun, start: float, end: float) -> None:
         """Schedule the arrival of a piece that occupies the uplink from ``start`` to ``end``."""
         link = self.link
         delay = link.delay() if link.jitter else link.latency
@@ -254,7 +254,7 @@ class Pipe:
 
     # -- the receiver's side
 
-    def _arrive(self, piece: Piece) -> None:
+    def _arrive(self, piece: ByteRun) -> None:
         if self._held:
             self._held.append(piece)
         elif self.link.cut:
@@ -274,7 +274,7 @@ class Pipe:
             piece.earliest = self._loop.clock
             self._enter(piece)
 
-    def _enter(self, piece: Piece) -> None:
+    def _enter(self, piece: ByteRun) -> None:
         if self.reader.nic.process.state == DEAD:
             self._refuse()
         else:
@@ -287,7 +287,7 @@ class Pipe:
             writer = self.writer
             self.back.carry(self._loop.clock + self.back.delay(), lambda: writer.break_("reset by the other side"))
 
-    def deliver(self, piece: Piece) -> None:
+    def deliver(self, piece: ByteRun) -> None:
         """Pass a fully received piece to the reader."""
         reader = self.reader
         state = reader.nic.process.state
@@ -578,8 +578,8 @@ class Wire:
         protocol: str,
         near: Nic,
         far: Nic,
-        there: Link,
-        back: Link,
+        there: OneWayPath,
+        back: OneWayPath,
         *,
         window: int,
         piece: int,

@@ -44,7 +44,7 @@ class _Kept(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
     delegated: SealedDelegated = b""
 
 
-class _Link(NamedTuple):
+class _IndexEntry(NamedTuple):
     """The index entry of a body on disk."""
 
     height: int
@@ -99,7 +99,7 @@ class Lineage:
         """The newest delegated anchor in wire format."""
         self._roots: list[bytes] = []
         """One commit per chain that was known to descend from the anchor when the bodies below it were removed."""
-        self._bodies: dict[bytes, _Link] = {}
+        self._bodies: dict[bytes, _IndexEntry] = {}
         self._above: set[bytes] = set()
         """The anchored commit and its known descendants."""
         self._unlogged: dict[bytes, tuple[int, bytes]] = {}
@@ -127,7 +127,7 @@ class Lineage:
             except (OSError, PeerMisbehaved) as error:
                 set_aside(self._disk, name, str(error), self._warn)
             else:
-                self._bodies[body_id] = _Link(body.height, body.parent, name, len(data))
+                self._bodies[body_id] = _IndexEntry(body.height, body.parent, name, len(data))
 
     def save(self) -> None:
         """Write the anchor to disk. Raises one of :data:`~atoll.protocol.base.disk.REFUSED` if the write fails."""
@@ -212,14 +212,14 @@ class Lineage:
         These are bodies that are about to be pruned from the log, or that other peers sent as proof. Bodies that do not
         descend from the anchor are dropped.
         """
-        fresh: dict[bytes, _Link] = {}
+        fresh: dict[bytes, _IndexEntry] = {}
         for data in bodies:
             body, body_id = decode(data, Body), blake3(data).digest()
             if body_id not in self._bodies:
                 # Write without the lock, so that lookups do not wait for the disk.
                 name = _name_of(body.height, body_id)
                 self._disk.write(name, [data])
-                fresh[body_id] = _Link(body.height, body.parent, name, len(data))
+                fresh[body_id] = _IndexEntry(body.height, body.parent, name, len(data))
         with self._guard:
             self._bodies |= fresh
             self.rebuild()
@@ -241,7 +241,7 @@ class Lineage:
                 "verify it, so the organiser should publish a new one"
             )
 
-    def _superfluous(self) -> tuple[dict[bytes, _Link], list[bytes]]:
+    def _superfluous(self) -> tuple[dict[bytes, _IndexEntry], list[bytes]]:
         """Select the bodies to remove: those not between the anchor and the log, and the oldest beyond the limits.
 
         Returns:

@@ -44,7 +44,7 @@ MAX_LATECOMERS = 8
 
 
 @dataclass(eq=False)
-class Piece:
+class DownloadItem:
     """One blob or averaged chunk to download and verify against its hash."""
 
     index: int
@@ -86,7 +86,7 @@ class Downloader:
 
     async def collect(
         self,
-        pieces: Sequence[Piece],
+        pieces: Sequence[DownloadItem],
         donors: Sequence[PeerId],
         deliver: Callable[[int, bytes], None],
         delays: Mapping[PeerId, float] | None = None,
@@ -177,7 +177,7 @@ class Downloader:
 
     async def _work(self, collection: _Collection, peer: PeerId) -> None:
         now = self.transport.now
-        owed: deque[Piece] = deque()
+        owed: deque[DownloadItem] = deque()
         average = 0.0
         stream: Stream | None = None
         try:
@@ -223,7 +223,7 @@ class _Collection:
     """The state of one transfer, shared by the tasks that download its pieces."""
 
     transport: Transport
-    pieces: Sequence[Piece]
+    pieces: Sequence[DownloadItem]
     donors: Sequence[PeerId]
     deliver: Callable[[int, bytes], None]
     progress: Callable[[int, int], None]
@@ -238,7 +238,7 @@ class _Collection:
     """How often each peer was busy or disconnected since it last delivered a piece."""
     streams: dict[PeerId, Stream] = field(default_factory=dict)
     """The latest stream to each peer, which may be closed."""
-    waiting: deque[Piece] = field(default_factory=deque)
+    waiting: deque[DownloadItem] = field(default_factory=deque)
     busy: bool = False
     """Whether some peer still had no free download slot after all retries."""
 
@@ -300,7 +300,7 @@ class _Collection:
         """Return when any of the serving peers was last heard."""
         return max((stream.last_heard for stream in self.streams.values()), default=float("-inf"))
 
-    def take(self) -> Piece | None:
+    def take(self) -> DownloadItem | None:
         """Take a piece that is not currently requested from any peer, or return None."""
         while self.waiting:
             piece = self.waiting.popleft()
@@ -308,7 +308,7 @@ class _Collection:
                 return self._asked(piece)
         return None
 
-    def steal(self, patience: float) -> Piece | None:
+    def steal(self, patience: float) -> DownloadItem | None:
         """Take the oldest piece that is requested from another peer, if it is ``patience`` seconds overdue.
 
         Two peers may be asked for a piece, and one more for each latecomer in use. Otherwise two strangers could keep
@@ -321,12 +321,12 @@ class _Collection:
         oldest = min(owed, key=lambda piece: piece.asked_at)
         return self._asked(oldest) if self.transport.now() - oldest.asked_at >= patience else None
 
-    def _asked(self, piece: Piece) -> Piece:
+    def _asked(self, piece: DownloadItem) -> DownloadItem:
         piece.holders += 1
         piece.asked_at = self.transport.now()
         return piece
 
-    def give_back(self, owed: Sequence[Piece]) -> None:
+    def give_back(self, owed: Sequence[DownloadItem]) -> None:
         """Requeue the pieces that a dropped peer did not deliver, unless another peer was also asked for them."""
         for piece in owed:
             piece.holders -= 1
@@ -334,7 +334,7 @@ class _Collection:
                 self.waiting.append(piece)
         self.wake()
 
-    async def arrived(self, piece: Piece, data: bytes) -> None:
+    async def arrived(self, piece: DownloadItem, data: bytes) -> None:
         if piece.done:
             return
         piece.done = True

@@ -33,7 +33,7 @@ from atoll.protocol.wire.messages import (
 from atoll.protocol.wire.transport import PeerId, Transport
 
 from .anchor_gossip import AnchorTracker
-from .download import RETRIES, RETRIES_OF_A_JOINER, STEAL_AFTER, Downloader, Piece
+from .download import RETRIES, RETRIES_OF_A_JOINER, STEAL_AFTER, Downloader, DownloadItem
 from .log_reader import LINEAGE_RATE, MAX_LOG, WAY
 from .messages import (
     GetBlob,
@@ -121,7 +121,7 @@ class Fetcher(Planner):
         for index, blob_hash in enumerate(split(start.hashes)):
             if not blobs.have(index):
                 size = blob_span(self._layout, index)[1]
-                pieces.append(Piece(index, blob_hash, GetBlob(start.position.head.id, index), size))
+                pieces.append(DownloadItem(index, blob_hash, GetBlob(start.position.head.id, index), size))
         try:
             await self._downloader.collect(pieces, start.donors, blobs.write, delays, is_new=False)
         finally:
@@ -161,7 +161,7 @@ class Fetcher(Planner):
             else:
                 codec = part.codec_of(index, self._codec)
                 limit = size_limit(codec, part.size(index), len(body.seal.members), self._manifest.merging)
-                pieces.append(Piece(index, entry.hash, GetChunk(entry.hash), limit))
+                pieces.append(DownloadItem(index, entry.hash, GetChunk(entry.hash), limit))
         is_new = delays is not None  # Otherwise the commit may be old, and a donor that lacks a chunk never gets it.
         if delays is None:
             delays = self._sparing_slow_uplinks(body, sum(piece.limit for piece in pieces))
@@ -187,7 +187,9 @@ class Fetcher(Planner):
         found: dict[int, bytes] = {}
         wires = map(self._layout.wire, range(self._layout.fragments))
         limit = max(largest_limit(self._codec, wire, MAX_MEMBERS, self._manifest.merging) for wire in wires)
-        await self._downloader.collect([Piece(0, chunk_hash, GetChunk(chunk_hash), limit)], donors, found.__setitem__)
+        await self._downloader.collect(
+            [DownloadItem(0, chunk_hash, GetChunk(chunk_hash), limit)], donors, found.__setitem__
+        )
         return found[0]
 
     async def fetch_into(self, store: Store, donors: Sequence[PeerId], current: Head) -> Plan | None:

@@ -41,7 +41,7 @@ OnProgress = Callable[[int, int], None]
 """Called with the bytes that are done and the total number of bytes."""
 
 
-class Piece(msgspec.Struct, frozen=True, array_like=True):
+class FilePiece(msgspec.Struct, frozen=True, array_like=True):
     """Consecutive bytes of a file, which are transferred and verified together."""
 
     size: Natural
@@ -52,14 +52,14 @@ class ListedFile(msgspec.Struct, frozen=True, omit_defaults=True):
     """A file of an index. Its pieces follow each other without gaps."""
 
     name: str
-    pieces: list[Piece]
+    pieces: list[FilePiece]
     column: str | None = None
 
     @property
     def size(self) -> int:
         return sum(piece.size for piece in self.pieces)
 
-    def ranges(self) -> Iterator[tuple[int, Piece]]:
+    def ranges(self) -> Iterator[tuple[int, FilePiece]]:
         """Yield each piece with its offset in the file."""
         offset = 0
         for piece in self.pieces:

@@ -21,7 +21,7 @@ from atoll.protocol.wire.requests import serve_requests
 from atoll.protocol.wire.transport import PeerId, Transport
 
 from . import messages
-from .links import Link
+from .links import LinkStatus
 from .messages import (
     Commits,
     Details,
@@ -152,7 +152,7 @@ class Feed:
             case "resources":
                 self._set_details(needs=[int(event.get(name) or 0) for name in ("device_memory", "memory", "disk")])
             case "link":
-                self._set_details(link={name: event[name] for name in Link.__struct_fields__ if name in event})
+                self._set_details(link={name: event[name] for name in LinkStatus.__struct_fields__ if name in event})
             case "metrics":
                 for name, value in event["values"].items():
                     if is_metric_name(name) and _finite(value) is not None:

@@ -15,7 +15,7 @@ NOTABLE_LOSS = 0.05
 """The share of their time that nodes must lose before a link is said to set the pace."""
 
 
-class Link(msgspec.Struct, frozen=True):
+class LinkStatus(msgspec.Struct, frozen=True):
     """The fields of a ``link`` event. Rates are in bytes per second, and 0 if unknown."""
 
     share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 1.0
@@ -40,7 +40,7 @@ class Link(msgspec.Struct, frozen=True):
         return self.behind or self.slow
 
 
-def pace_setter(links: Iterable[Link | None], shares: Mapping[str, float] | None = None) -> str | None:
+def pace_setter(links: Iterable[LinkStatus | None], shares: Mapping[str, float] | None = None) -> str | None:
     """Return the peer whose link sets the pace according to at least half of the nodes that report on theirs.
 
     Nobody is named if the measured ``shares`` of the compute (:mod:`.compute.use`) show that next to nothing is lost.
@@ -51,12 +51,12 @@ def pace_setter(links: Iterable[Link | None], shares: Mapping[str, float] | None
     return next((peer for peer, count in Counter(filter(None, named)).most_common(1) if 2 * count >= len(named)), None)
 
 
-def link_fields(link: Link | None, upload: float, download: float, *, has_work: bool = True) -> dict[str, Any]:
+def link_fields(link: LinkStatus | None, upload: float, download: float, *, has_work: bool = True) -> dict[str, Any]:
     """Return the JSON fields about a peer's link. ``upload`` and ``download`` are the rates in its record.
 
     A peer that has contributed nothing, such as an observer, has no share unless its link is the cause.
     """
-    told = link or Link()
+    told = link or LinkStatus()
     has_share = link is not None and (has_work or told.share < 1)
     rates = {"upload": told.upload or upload, "download": told.download or download}
     rates |= {"needed_upload": acceptable(told.needed_upload), "needed_download": acceptable(told.needed_download)}

@@ -12,7 +12,7 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.wire.messages import Head, Natural, Ratio, encode
 from atoll.protocol.wire.peer_records import MAX_NAME, Record, State
 
-from .links import Link
+from .links import LinkStatus
 from .named_metrics import MAX_METRIC_NAME
 
 PROTOCOL = "watch/1"
@@ -89,7 +89,7 @@ class Details(msgspec.Struct, frozen=True, omit_defaults=True):
 
     metrics: Annotated[list[Metric], msgspec.Meta(max_length=MAX_VALUES)] = []
     """The values since the previous request, oldest first."""
-    link: Link | None = None
+    link: LinkStatus | None = None
     needs: tuple[Natural, Natural, Natural] | None = None
     """The bytes of GPU memory, RAM and disk space that the node expects to use."""
     tokens_per_sample: Ratio = 0.0

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 from atoll.node.models.data_config import DataConfig
-from atoll.protocol.sync.file_list import OnProgress, Piece
+from atoll.protocol.sync.file_list import FilePiece, OnProgress
 
 from ..counting import count_source, is_read, open_counter
 from ..formats.columns import is_examples
@@ -80,7 +80,7 @@ def _list_local(
     size = max(PIECE_BYTES, sum(file.size for file in selection.files) // MAX_PIECES)
     index = Index(1, [], [])
     for file in selection.files:
-        pieces = [Piece(length, "") for _, length in cut_file(file, Path(str(file.path)), size)]
+        pieces = [FilePiece(length, "") for _, length in cut_file(file, Path(str(file.path)), size)]
         index.files.append(IndexedFile(file.name, pieces, file.column))
         index.shards.append(Shard(len(pieces), file.size // CHARACTERS_PER_TOKEN, is_validation=file.split != "train"))
     return Survey(selection, index, report=Report(notes=selection.notes))

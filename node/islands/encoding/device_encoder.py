@@ -26,7 +26,7 @@ from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.manifest import Manifest
 
 from ..shared_memory import SharedMemory
-from ..trainer.channel import Coding, Commit, Encode, Encoded, Hold, Moved, Piece, Place, Read
+from ..trainer.channel import ApplyCommit, Coding, Encode, Encoded, Hold, Moved, Place, Read, ReadResult
 from ..trainer.leases import Leases, Orders, Tally
 from ..trainer.supervisor import Supervisor
 
@@ -115,7 +115,7 @@ class TrainerEncoder(protocol.Encoder):
         assert setup.coding is not None
         self._codec = get_codec(setup.coding.codec)
         self._layout = layout_of(setup.parameters, setup.fragments, setup.coding)
-        self._waiting: dict[int, asyncio.Future[Encoded | Piece]] = {}
+        self._waiting: dict[int, asyncio.Future[Encoded | ReadResult]] = {}
         self._window = asyncio.Lock()
         """Held while a vector is read through the shared memory's window."""
         self._failures = 0
@@ -185,7 +185,7 @@ class TrainerEncoder(protocol.Encoder):
         until = trainer._tally.read().steps + ahead if ahead is not None else None
         trainer._orders.limit(until, trainer._tally.read().steps)
         trainer._orders.is_training = True
-        message = Commit(
+        message = ApplyCommit(
             order.number, outcome.fragment, list(outcome.mine), list(outcome.others),
             source.freeze if source is not None else None, outcome.lost, outcome.dropped, outcome.rule.merge.value,
             outcome.rule.alpha, outcome.commit_id.hex(), spent, order.of, outer_step, until,
@@ -240,7 +240,7 @@ class TrainerEncoder(protocol.Encoder):
 
     # --- messages -------------------------------------------------------------------------------------------------
 
-    def answered(self, message: Encoded | Piece) -> None:
+    def answered(self, message: Encoded | ReadResult) -> None:
         """Deliver the child's answer to the request that is waiting for it."""
         waiting = self._waiting.get(message.number)
         if waiting is not None and not waiting.done():
@@ -252,7 +252,7 @@ class TrainerEncoder(protocol.Encoder):
             if not waiting.done():
                 waiting.set_exception(failure)
 
-    async def _serve(self, order: Encode | Read, limit: float) -> Encoded | Piece:
+    async def _serve(self, order: Encode | Read, limit: float) -> Encoded | ReadResult:
         """Send a request to the child's encoding thread and return the answer.
 
         Raises:
@@ -315,7 +315,7 @@ class TrainerEncoder(protocol.Encoder):
             for start in range(0, parameters, len(window)):
                 stop = min(start + len(window), parameters)
                 piece = await self._serve(Read(trainer._orders.next_number(), what, start, stop), READ_TIMEOUT)
-                assert isinstance(piece, Piece)
+                assert isinstance(piece, ReadResult)
                 if piece.failed:
                     raise ResourceError(f"the trainer could not read its state for saving: {piece.failed}")
                 if head is not None and piece.head != head:

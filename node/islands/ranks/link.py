@@ -38,7 +38,7 @@ REPEATS = 3
 
 
 @dataclass(frozen=True)
-class Link:
+class RankConnection:
     """The result of :func:`measure_link`."""
 
     speed: float
@@ -59,16 +59,16 @@ class _Result(msgspec.Struct):
     error: str = ""
 
 
-async def measure_link(devices: Sequence[str]) -> Link:
+async def measure_link(devices: Sequence[str]) -> RankConnection:
     """Run collectives on several devices. If they fail, try again without peer-to-peer copies."""
     try:
-        return Link(await _attempt(devices, Fallbacks()))
+        return RankConnection(await _attempt(devices, Fallbacks()))
     except ResourceError as error:
         problem = str(error)
     if NO_PEER_TO_PEER not in os.environ:
         with contextlib.suppress(ResourceError):
-            return Link(await _attempt(devices, Fallbacks(no_peer_to_peer=True)), problem)
-    return Link(0.0, problem)
+            return RankConnection(await _attempt(devices, Fallbacks(no_peer_to_peer=True)), problem)
+    return RankConnection(0.0, problem)
 
 
 async def _attempt(devices: Sequence[str], fallbacks: Fallbacks) -> float:

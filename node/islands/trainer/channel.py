@@ -173,7 +173,7 @@ class Resume(msgspec.Struct, tag="resume", frozen=True):
     of: tuple[int, int, int] | None = None
 
 
-class Commit(msgspec.Struct, tag="commit", frozen=True):
+class ApplyCommit(msgspec.Struct, tag="commit", frozen=True):
     """Parent → encoding child: apply a commit, keep training, and answer with :class:`Moved`.
 
     The new global weights are in the shared memory. See :meth:`atoll.protocol.averaging.device_encoder.Encoder.commit`.
@@ -240,7 +240,7 @@ class Encode(msgspec.Struct, tag="encode", frozen=True):
 
 class Read(msgspec.Struct, tag="read", frozen=True):
     """Parent → encoding child: copy part of a vector to the shared window without pausing training, and answer with
-    :class:`Piece`."""
+    :class:`ReadResult`."""
 
     number: int
     what: Literal["theta", "residual"]
@@ -322,7 +322,7 @@ class Moved(msgspec.Struct, tag="moved", frozen=True):
     """Seconds for which training paused at its step limit and for this order (see
     :meth:`atoll.protocol.averaging.island.Island.move`)."""
     known: bool = True
-    """For a :class:`Commit`, whether the child still had the weights that were averaged."""
+    """For an :class:`ApplyCommit`, whether the child still had the weights that were averaged."""
 
 
 class Placed(msgspec.Struct, tag="placed", frozen=True):
@@ -345,7 +345,7 @@ class Encoded(msgspec.Struct, tag="encoded", frozen=True):
     """Whether the device ran out of memory, which encoding on the host would avoid."""
 
 
-class Piece(msgspec.Struct, tag="piece", frozen=True):
+class ReadResult(msgspec.Struct, tag="piece", frozen=True):
     """Child → parent: the answer to :class:`Read`."""
 
     number: int
@@ -384,8 +384,8 @@ class Reply(msgspec.Struct, array_like=True, frozen=True):
 
 Service = Encode | Read
 """The requests that the child serves in a second thread while it trains."""
-ToChild = Setup | Grant | Resize | Revoke | Freeze | Move | Resume | Commit | Hold | Place | Perform | Service
-ToParent = Reading | Compiling | TrialEnded | Ready | Notice | Frozen | Moved | Placed | Encoded | Piece | Failed
+ToChild = Setup | Grant | Resize | Revoke | Freeze | Move | Resume | ApplyCommit | Hold | Place | Perform | Service
+ToParent = Reading | Compiling | TrialEnded | Ready | Notice | Frozen | Moved | Placed | Encoded | ReadResult | Failed
 
 to_child = msgspec.json.Decoder(ToChild)
 to_parent = msgspec.json.Decoder(ToParent)

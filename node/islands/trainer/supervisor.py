@@ -19,16 +19,16 @@ from atoll.protocol.base.errors import AtollError, ResourceError
 from ..shared_memory import Counters, SharedMemory
 from .base_supervisor import CLOSE_TIMEOUT, BaseSupervisor, Log, Method
 from .channel import (
-    Commit,
+    ApplyCommit,
     Encoded,
     Freeze,
     Frozen,
     Move,
     Moved,
     Perform,
-    Piece,
     Place,
     Placed,
+    ReadResult,
     Ready,
     Reply,
     Resume,
@@ -55,7 +55,7 @@ class Hooks(NamedTuple):
     """A child is ready, and its part of the shared memory is about to be reserved."""
     on_ready: Callable[[Ready], None]
     """A child is about to receive its first orders."""
-    on_reply: Callable[[Encoded | Piece], None]
+    on_reply: Callable[[Encoded | ReadResult], None]
     """The child's encoding thread has answered."""
     on_exit: Callable[[ResourceError], None]
     """A child has exited, so its pending requests will not be answered."""
@@ -140,7 +140,7 @@ class Supervisor(BaseSupervisor):
         self._orders.is_training = False
         await super().close()
 
-    async def ask(self, order: Freeze | Move | Commit | Place | Perform, more: float = 0.0) -> Answer:
+    async def ask(self, order: Freeze | Move | ApplyCommit | Place | Perform, more: float = 0.0) -> Answer:
         """Send an order and return the child's answer.
 
         Args:
@@ -289,7 +289,7 @@ class Supervisor(BaseSupervisor):
         return failure, memory
 
     def _on_answer(self, message: ToParent | Reply) -> None:
-        if isinstance(message, Encoded | Piece):
+        if isinstance(message, Encoded | ReadResult):
             self._hooks.on_reply(message)
         elif isinstance(message, Answer):
             waiting = self._answer if message.number == self._asked else None

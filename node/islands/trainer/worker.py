@@ -22,7 +22,7 @@ from atoll.protocol.diloco.overlap import Merge, Overlap
 from ..ranks.rank import sharded_learner
 from .base_worker import BaseWorker, use
 from .channel import (
-    Commit,
+    ApplyCommit,
     Encode,
     Encoded,
     Freeze,
@@ -32,9 +32,9 @@ from .channel import (
     Move,
     Moved,
     Perform,
-    Piece,
     Place,
     Placed,
+    ReadResult,
     Resize,
     Resume,
     Revoke,
@@ -293,7 +293,7 @@ class Worker(BaseWorker):
             self.freeze(message)
         elif isinstance(message, Move):
             self.move(message)
-        elif isinstance(message, Commit):
+        elif isinstance(message, ApplyCommit):
             self.commit(message)
         elif isinstance(message, Hold):
             assert self.replica is not None
@@ -392,7 +392,7 @@ class Worker(BaseWorker):
         send(self.control, msgspec.structs.replace(moved, stopped=self.paused_seconds))
         self.paused_seconds = 0.0
 
-    def commit(self, message: Commit) -> None:
+    def commit(self, message: ApplyCommit) -> None:
         import torch
 
         assert self.replica is not None
@@ -439,14 +439,17 @@ class Worker(BaseWorker):
                         send(self.control, Encoded(message.number, sound, moved))
                     else:
                         out = window[: message.stop - message.start]
-                        send(self.control, Piece(message.number, self.replica.read(message.what, message.start, out)))
+                        send(
+                            self.control,
+                            ReadResult(message.number, self.replica.read(message.what, message.start, out)),
+                        )
             except Exception as error:
                 # Usually the device is out of memory. Report it, because the parent would wait for a dead thread.
                 why = f"{type(error).__name__}: {str(error).splitlines()[0] if str(error) else ''}"
                 if isinstance(message, Encode):
                     send(self.control, Encoded(message.number, False, 0, why, out_of_memory(error)))
                 else:
-                    send(self.control, Piece(message.number, "", why))
+                    send(self.control, ReadResult(message.number, "", why))
 
 
 class _Dropped(Exception):

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from atoll.node.islands.device_survey import Survey, time_cards
-from atoll.node.islands.ranks.link import Link, measure_link
+from atoll.node.islands.ranks.link import RankConnection, measure_link
 from atoll.node.islands.ranks.local_ranks import sharding_devices
 from atoll.node.islands.ranks.world_options import WorldOptions
 from atoll.node.models.config import InnerConfig
@@ -41,7 +41,7 @@ class Arrangement:
     """It is empty if the model fits no single card, so that their memory decides and not their speed."""
     reason: str
     """A sentence for the user."""
-    link: Link | None = None
+    link: RankConnection | None = None
     """The link between the cards, if it was measured."""
 
 
@@ -147,12 +147,12 @@ def _names(group: Sequence[Gpu]) -> list[str]:
     return sorted((gpu.device for gpu in group), key=lambda name: int(name.partition(":")[2]))
 
 
-def _alone(gpu: Gpu, why: str, link: Link | None = None) -> Arrangement:
+def _alone(gpu: Gpu, why: str, link: RankConnection | None = None) -> Arrangement:
     advice = "To use the others too, start a node for each, with --device cuda:N and a --state of its own"
     return Arrangement((gpu.device,), f"using only {gpu.device} ({gpu.name}), because {why}. {advice}", link)
 
 
-def link_finding(link: Link) -> Finding:
+def link_finding(link: RankConnection) -> Finding:
     """Return what the doctor says about the link between the cards. It is no error, because one card still trains."""
     speed = f"the GPUs exchange {link.speed / 1e9:.1f} GB/s"
     if not link.problem:

@@ -26,13 +26,13 @@ import sys
 if "node" in sys.orig_argv:
     from atoll.node.runtime import daemon
     from atoll.node.runtime.checks.arrangement import Arrangement
-    from atoll.node.islands.ranks.link import Link
+    from atoll.node.islands.ranks.link import RankConnection
 
     async def offered(*_):
         return {offered}, 1
 
     async def arrange(*_):
-        return Arrangement({chosen}, "chosen for a test", Link(1e9))
+        return Arrangement({chosen}, "chosen for a test", RankConnection(1e9))
 
     vars(daemon).update(offered_devices=offered, arrange=arrange, survey_devices=list, cards_of=lambda *_: "ab")
     daemon.is_open = lambda _: True

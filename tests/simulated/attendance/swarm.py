@@ -28,7 +28,7 @@ from atoll.node.sizing.shape import ModelShape
 from atoll.node.training.schedule import rate
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
-from atoll.protocol.watch.links import Link
+from atoll.protocol.watch.links import LinkStatus
 from atoll.protocol.wire.identity import Ed25519Signer
 
 from .histories import DAY
@@ -156,7 +156,9 @@ class ModelledSwarm:
         if window is None:
             return None
         names = [str(number) for number in range(self.present)]
-        nodes = [Volunteer(name, "seated", self._speed, 0, UP, DOWN, False, Link()) for name in names[: self.seated]]
+        nodes = [
+            Volunteer(name, "seated", self._speed, 0, UP, DOWN, False, LinkStatus()) for name in names[: self.seated]
+        ]
         nodes += [Volunteer(name, "standby") for name in names[self.seated :]]
         testimony = witnesses.Testimony.of([window] * witnesses.WITNESSES)
         helper = SERVER_RATE * self.manifest.round.helpers

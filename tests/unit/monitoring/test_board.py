@@ -14,7 +14,7 @@ from atoll.protocol.membership.names import NameBook
 from atoll.protocol.watch import credits as credits_module
 from atoll.protocol.watch.credits import CREDITS_FILE, Credits, Place, SavedCredits, Tally
 from atoll.protocol.watch.lies import LieRow
-from atoll.protocol.watch.links import Link
+from atoll.protocol.watch.links import LinkStatus
 from atoll.protocol.watch.named_metrics import MAX_METRICS
 
 from .runs import RUN, commit, peer, peer_id, steps
@@ -280,14 +280,14 @@ def test_an_observer_that_has_finished_is_no_node(board):
 
 def test_one_peer_cannot_blame_another_for_the_pace(board):
     def pace_setter(*named):
-        board.apply(Update([peer(n, link=Link(pacer=one and peer_id(one))) for n, one in enumerate(named)]))
+        board.apply(Update([peer(n, link=LinkStatus(pacer=one and peer_id(one))) for n, one in enumerate(named)]))
         return (board.view()["pace_setter"] or {}).get("name")
 
     assert (pace_setter(2, None, None), pace_setter(2, None, 2), pace_setter(9, 9)) == (None, "node-2", None)
 
 
 def test_the_needs_of_a_node_come_from_the_organiser_or_else_from_the_nodes(board):
-    link = Link(needed_upload=2.5e6, needed_download=5e6)
+    link = LinkStatus(needed_upload=2.5e6, needed_download=5e6)
     peers = [peer(0, needs=(8e9, 4e9, 20e9), link=link), peer(1)]
     board.apply(Update(peers, run=replace(RUN, about=About(round_bytes=3_000_000))))
     about = board.view()["about"]
@@ -363,7 +363,7 @@ def test_the_view_never_waits_for_steps_that_have_been_taken(board, counts_steps
 
 
 def test_an_observer_has_no_averaged_share_and_an_untested_peer_no_known_connection(board):
-    board.apply(Update([peer(0, state="observing", link=Link(), reachable=None)]))
+    board.apply(Update([peer(0, state="observing", link=LinkStatus(), reachable=None)]))
     (row,) = board.view()["peers"]
     assert (row["averaged_share"], row["connection"]) == (None, "unknown")
 

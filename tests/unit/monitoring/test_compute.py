@@ -17,7 +17,7 @@ from atoll.monitoring.updates import About, Update
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.base.units import format_rate
 from atoll.protocol.libp2p.streams.rate_options import LEAST_RATE
-from atoll.protocol.watch.links import Link
+from atoll.protocol.watch.links import LinkStatus
 
 from .runs import RULES, RUN, commit, peer, peer_id
 
@@ -59,7 +59,7 @@ def until(last):
         (chain(arrived=0.2, counted=0.2), ALL, {"merged": 0.8, "slow_links": 0.2}),
         (chain(counted=0.6), ALL, {"merged": 0.9, "clipped": 0.1}),
         (chain(), [*ALL, volunteer(4, "standby", speed=0)], {"merged": 0.8, "standing_by": 0.2}),
-        (chain(), [*ALL, volunteer(4, link=Link(behind=True))], {"merged": 0.8, "slow_links": 0.2}),
+        (chain(), [*ALL, volunteer(4, link=LinkStatus(behind=True))], {"merged": 0.8, "slow_links": 0.2}),
         (chain(), [*ALL, volunteer(4), volunteer(5, "away")], {"merged": 1}),
         (chain(lambda height: FOUR if height > 4 else FOUR[1:]), ALL, {"merged": 1}),
         (chain(until(4)), [*OTHERS, volunteer(0, "away")], {"merged": 1}),
@@ -146,7 +146,7 @@ def board_of(rows, peers, **options):
 
 
 def test_the_page_states_the_traffic_of_the_busiest_node_and_no_rate_that_a_node_refuses():
-    peers = [peer(number, link=Link(needed_upload=50.0, needed_download=70.0)) for number in FOUR]
+    peers = [peer(number, link=LinkStatus(needed_upload=50.0, needed_download=70.0)) for number in FOUR]
     with board_of(chain(traffic=10e6), peers) as board:
         text = board.view()["about"]["bandwidth"]
         assert {row["needed_download"] for row in board.view()["peers"]} == {LEAST_RATE}

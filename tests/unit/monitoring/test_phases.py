@@ -15,7 +15,7 @@ from atoll.monitoring.updates import About, AnnouncementRow, FailureRow, LossRow
 from atoll.protocol.rules.phases import Phase, base_at
 from atoll.protocol.watch.credits import Credits
 from atoll.protocol.watch.lies import LieRow
-from atoll.protocol.watch.links import Link
+from atoll.protocol.watch.links import LinkStatus
 from atoll.protocol.watch.messages import Status, encode_status
 from atoll.protocol.wire.messages import GENESIS, decode
 
@@ -160,7 +160,7 @@ def test_the_page_marks_changes_and_shows_an_announcement_as_text(tmp_path):
 def test_the_page_names_suspects_with_the_command_that_bans_them(tmp_path):
     markup = "<img src=x onerror=alert(1)>"
     commits = [replace(commit(height, (0, 1, 2)), idle={peer_id(1): "zero"}) for height in range(1, 9)]
-    peers = [peer(0, name=markup), peer(1, link=Link(0.004, 1e4, 1e6, 2.5e4, 1e5, slow=True))]
+    peers = [peer(0, name=markup), peer(1, link=LinkStatus(0.004, 1e4, 1e6, 2.5e4, 1e5, slow=True))]
     run = replace(RUN, removal="atoll run ban ADDRESS", banned=(peer_id(2),))
     with MonitorProcess(run, tmp_path) as monitor, chromium() as browser:
         monitor.send(Update(peers, [commits], lies=[LieRow(peer_id(0), "0" * 64, 0, 0, 4, 3)]))

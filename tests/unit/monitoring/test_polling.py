@@ -13,7 +13,7 @@ from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.storage.store import Store
 from atoll.protocol.watch import feed as feed_module
 from atoll.protocol.watch.feed import Feed
-from atoll.protocol.watch.links import Link
+from atoll.protocol.watch.links import LinkStatus
 from atoll.protocol.watch.messages import PROTOCOL, GetCommits, GetReport, GetStatus, public_reason
 from atoll.protocol.wire.messages import encode
 
@@ -91,7 +91,7 @@ def test_metrics_arrive_once_and_the_link_with_them():
     updates = poll()
     metrics = [(row.outer_step, row.name, row.value) for update in updates for row in update.metrics]
     assert metrics == [(step, "acc,none", step / 4) for step in (1, 2, 3)]
-    assert updates[-1].peers[0].link == Link(share=0.25, upload=100, slow=True)
+    assert updates[-1].peers[0].link == LinkStatus(share=0.25, upload=100, slow=True)
 
 
 def test_an_observer_never_tells_monitors_a_state_of_a_node():

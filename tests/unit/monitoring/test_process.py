@@ -20,7 +20,7 @@ from atoll.monitoring.compute.advice import Advice, write_advice
 from atoll.monitoring.compute.use import KINDS
 from atoll.monitoring.results.answers import Answer, Answers, write_answers
 from atoll.monitoring.updates import About, FailureRow, LossRow, MetricRow, RelayRow, Update
-from atoll.protocol.watch.links import Link
+from atoll.protocol.watch.links import LinkStatus
 from atoll.protocol.watch.prompts import Prompt
 
 from ...support.browser import CHROMIUM, MonitorProcess, chromium, fetch, open_page
@@ -30,7 +30,7 @@ MONITORING = Path(__file__).resolve().parents[3] / "docker" / "monitoring"
 MARKUP = '<img src=x onerror="alert(1)">'
 NAMES = [MARKUP, "W" * 32, "﷽" * 32, "جزيرة المرجان 12", "שונית", '"}\\ 1', "Z" + "\u0301" * 31, ""]
 PEERS = [peer(number, name=name, device=name) for number, name in enumerate(NAMES)] + list(map(peer, range(8, 20)))
-PEERS[0] = replace(PEERS[0], link=Link(0.4, 1e4, 1e6, 2.5e4, 1e5, slow=True, pacer=PEERS[0].peer))
+PEERS[0] = replace(PEERS[0], link=LinkStatus(0.4, 1e4, 1e6, 2.5e4, 1e5, slow=True, pacer=PEERS[0].peer))
 ABOUT = About(
     model=MARKUP, description=f"{MARKUP}\n{'W' * 500}", contact="javascript:alert(1)", install="pipx install x",
     install_tested="pipx install y",

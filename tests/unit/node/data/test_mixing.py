@@ -28,7 +28,7 @@ from atoll.node.organiser.steering.proposal import Proposal
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
-from atoll.protocol.sync.file_list import Piece
+from atoll.protocol.sync.file_list import FilePiece
 from atoll.protocol.wire.messages import Head
 from atoll.protocol.wire.transition import Base
 
@@ -76,7 +76,7 @@ def languages_in(*batches):
 
 def listed(files, megabytes, **fields):
     """Return the settings, index and schedule of Parquet files that exist only as a list."""
-    entries = [IndexedFile(f"{number}.parquet", [Piece(megabytes * MB, "0" * 64)]) for number in range(files)]
+    entries = [IndexedFile(f"{number}.parquet", [FilePiece(megabytes * MB, "0" * 64)]) for number in range(files)]
     index = Index(1, entries, [Shard(1, megabytes * MB // 3, max(megabytes // 8, 1))] * files)
     config = DataConfig(source="files", epoch_units=1, **NEW | fields)
     return config, index, schedule_for(config, index, 2048, 5, is_bytes=False)

@@ -10,7 +10,7 @@ from atoll.node.monitor.pacer_check import PacerCheck
 from atoll.node.monitor.transfers import describe_link
 from atoll.node.runtime.peer_runner import _has_links
 from atoll.protocol.base.rates import Caps
-from atoll.protocol.watch.links import Link, pace_setter
+from atoll.protocol.watch.links import LinkStatus, pace_setter
 
 from .snapshots import PEER, snapshot, told
 
@@ -20,7 +20,7 @@ LOCAL, PUBLIC = "/ip4/127.0.0.1/tcp/9", "/ip4/203.0.113.7/tcp/9"
 @pytest.mark.parametrize(("paused", "named"), [(0.01, None), (0.3, PEER)])
 def test_a_pace_setter_needs_a_measured_loss(paused, named):
     shares = {"paused": paused, "slow_links": 0.0}
-    assert pace_setter([Link(pacer=PEER)], shares) == named
+    assert pace_setter([LinkStatus(pacer=PEER)], shares) == named
 
 
 def test_a_node_names_a_pace_setter_only_while_it_pauses():

@@ -13,7 +13,7 @@ from atoll.node.monitor.console import describe_progress
 from atoll.node.monitor.offline import LASTS, OfflineDetector
 from atoll.node.monitor.status import _local_lines
 from atoll.node.monitor.transfers import LINK_EVERY
-from atoll.protocol.watch.links import Link
+from atoll.protocol.watch.links import LinkStatus
 from atoll.protocol.wire.peer_records import HelperRecord
 
 from .snapshots import MISSING, OTHER, PEER, lines, snapshot, told
@@ -68,7 +68,9 @@ def test_status_counts_a_node_that_trains_through_its_round(trains_through):
 
 
 def test_status_shows_the_rates_and_who_sets_the_pace():
-    text, found = told(replace(snapshot(), links={PEER: Link(**SLOW, pacer=PEER)}, unit="samples"), is_verbose=True)
+    text, found = told(
+        replace(snapshot(), links={PEER: LinkStatus(**SLOW, pacer=PEER)}, unit="samples"), is_verbose=True
+    )
     for words in ("reef has a slow link", "the link of reef sets the pace", "128 kbit/s  8 Mbit/s", "9,000 samples"):
         assert words in text
     assert (found["pace_setter"], found["peers"][0]["upload"], found["peers"][1]["upload"]) == (PEER, 16000, None)

@@ -22,7 +22,7 @@ from atoll.protocol.base.units import format_progress
 from atoll.protocol.membership.ticket_refusals import lapse_of, refusal_of
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.watch.credits import CREDITS_FILE, Place, Tally
-from atoll.protocol.watch.links import Link
+from atoll.protocol.watch.links import LinkStatus
 from atoll.protocol.wire.messages import GENESIS
 from tests.simulated.steered import steerable
 from tests.simulated.swarm import manifest
@@ -68,7 +68,7 @@ def test_training_alone_is_explained_only_when_it_begins():
 
 def test_the_status_of_a_crowd_with_slow_links_fits_a_screen_and_keeps_the_rewind():
     records = tuple(msgspec.structs.replace(snapshot().records[0], peer=f"p{number}") for number in range(60))
-    links = {record.peer: Link(share=0.4, slow=True) for record in records}
+    links = {record.peer: LinkStatus(share=0.4, slow=True) for record in records}
     shown = replace(snapshot(), records=records, links=links, phase=phase_of(), tokens=9000, restorable=[(0, 4)])
     screen = told(shown, width=80)[0].splitlines()
     assert len(screen) < 24

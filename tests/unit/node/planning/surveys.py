@@ -18,7 +18,7 @@ from atoll.node.planning.machines import Machine
 from atoll.node.planning.planner import PlanOptions, plan_for_host
 from atoll.node.planning.prediction import Job, Settings, predict
 from atoll.node.sizing.shape import ModelShape
-from atoll.protocol.watch.links import Link
+from atoll.protocol.watch.links import LinkStatus
 
 MBIT = 1e6 / 8
 SPEED = 150_000.0
@@ -75,7 +75,7 @@ def survey_of(manifest, homes, server=100.0, done=20, trained=None, helper_share
         share = found.share(kinds.index(home))
         traffic = found.round.sent[kinds.index(home)] + found.round.received[kinds.index(home)]
         work[peer] = Work(home.speed * seconds * found.utilisation, batch * context, share, share, traffic)
-        link = Link(slow=share < 1, relayed=relayed)
+        link = LinkStatus(slow=share < 1, relayed=relayed)
         volunteers.append(
             Volunteer(peer, "seated", home.speed, 0, home.up * MBIT, home.down * MBIT, home.is_open, link)
         )

@@ -14,7 +14,7 @@ from atoll.node.planning.live import report
 from atoll.node.planning.live.time_left import TimeLeft
 from atoll.node.planning.live.tuning import WORTH, WORTH_REVERSING, tune
 from atoll.protocol.rules.permission.bounds import check_bounds
-from atoll.protocol.watch.links import Link
+from atoll.protocol.watch.links import LinkStatus
 from atoll.protocol.wire.messages import Head
 from atoll.protocol.wire.transition import Base
 
@@ -179,9 +179,9 @@ def test_a_recent_change_is_undone_only_for_a_large_gain():
     [
         {"speed": 1e15},
         {"speed": 1e-6},
-        {"upload": 1.0, "download": 1.0, "link": Link(0.0, slow=True, behind=True, relayed=0.0)},
+        {"upload": 1.0, "download": 1.0, "link": LinkStatus(0.0, slow=True, behind=True, relayed=0.0)},
         {"upload": 1e14, "download": 1e14, "is_reachable": True},
-        {"speed": 1e15, "upload": 1.0, "link": Link(0.0, slow=True)},
+        {"speed": 1e15, "upload": 1.0, "link": LinkStatus(0.0, slow=True)},
         {"presence": "standby", "speed": 1e15},
     ],
 )

@@ -8,7 +8,7 @@ import functools
 import pytest
 
 from atoll.node.islands.device_survey import Survey
-from atoll.node.islands.ranks.link import Link
+from atoll.node.islands.ranks.link import RankConnection
 from atoll.node.islands.ranks.world_options import WorldOptions
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.runtime.checks import arrangement
@@ -19,7 +19,7 @@ from atoll.protocol.base.errors import ResourceError
 RTX_4090, RTX_4060_TI, RTX_4070 = (24, 165, "bfloat16"), (16, 44, "bfloat16"), (12, 58, "bfloat16")
 """The gigabytes, the TFLOP/s and the precision."""
 P40, SMALL_AND_FAST = (24, 12, "float32"), (4, 300, "bfloat16")
-PCIE, RISER = Link(12e9), Link(0.2e9)
+PCIE, RISER = RankConnection(12e9), RankConnection(0.2e9)
 
 
 @functools.cache
@@ -63,7 +63,7 @@ def examine(monkeypatch):
         ((RTX_4090, RTX_4090), {"batch": 1}, [0], "not worth it"),
         ((RTX_4090, RTX_4090), {"preset": "tiny"}, [0], "not worth it"),
         ((RTX_4090, RTX_4090), {"link": RISER}, [0], "not worth it"),
-        ((RTX_4090, RTX_4090), {"link": Link(0, "it hung")}, [0], "cannot exchange data: it hung"),
+        ((RTX_4090, RTX_4090), {"link": RankConnection(0, "it hung")}, [0], "cannot exchange data: it hung"),
         ((RTX_4090, RTX_4090), {"encode": Encode.device}, [0], "--encode device"),
         ((RTX_4090, RTX_4090), {"is_timed": False}, [0], "could not be timed"),
         ((P40, RTX_4070), {}, [1], "another precision"),
@@ -78,7 +78,7 @@ def test_the_arrangement_that_trains_most_is_chosen_and_explained(examine, cards
 
 
 def test_the_user_s_own_choice_stands_and_the_link_is_still_tested(examine):
-    chosen, findings = examine(RTX_4090, RTX_4060_TI, world=WorldOptions(gpus=2), link=Link(3e9, "it hung"))
+    chosen, findings = examine(RTX_4090, RTX_4060_TI, world=WorldOptions(gpus=2), link=RankConnection(3e9, "it hung"))
     assert (chosen, list(findings), findings["collectives"].status) == ([], ["collectives"], "warning")
     assert "NCCL_P2P_DISABLE=1" in findings["collectives"].fix
     assert examine(RTX_4090, RTX_4090, device="cuda:1") == ([], {})

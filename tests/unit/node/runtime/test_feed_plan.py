@@ -12,7 +12,7 @@ from atoll.node.data.index import Index, IndexedFile, Shard
 from atoll.node.data.mixing.interleaving import Interleaving
 from atoll.node.models.config import DataConfig
 from atoll.node.runtime.fetching.data_feed import DataFeed
-from atoll.protocol.sync.file_list import Piece
+from atoll.protocol.sync.file_list import FilePiece
 
 MB = 1_000_000
 LARGE_FILES = 100
@@ -21,7 +21,7 @@ LARGE_FILES = 100
 def feed_of(folder, weights):
     """Return the feed of a source of 100 MB files and one of 2 MB files, which exist only as a list."""
     sizes = [100] * LARGE_FILES + [2] * 900
-    files = [IndexedFile(f"{number}.parquet", [Piece(size * MB, "0" * 64)]) for number, size in enumerate(sizes)]
+    files = [IndexedFile(f"{number}.parquet", [FilePiece(size * MB, "0" * 64)]) for number, size in enumerate(sizes)]
     shards = [Shard(1, size * MB // 4, parts=size // 2, source=int(size == 2)) for size in sizes]
     cache = ShardCache(folder)
     cache.set_index(Index(1, files, shards, sources=["large", "small"]).encode())

@@ -11,7 +11,7 @@ import pytest
 from atoll.__main__ import run
 from atoll.node.islands.device_survey import Card, Check, Survey
 from atoll.node.islands.ranks import local_ranks
-from atoll.node.islands.ranks.link import Link
+from atoll.node.islands.ranks.link import RankConnection
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.runtime.checks import arrangement, doctor, resources
 from atoll.node.runtime.fetching import model_download
@@ -138,7 +138,7 @@ def examine(monkeypatch, capsys):
     """Run ``atoll doctor --json`` without torch and the kernels, and return its exit code and its findings."""
 
     async def measure_link(devices):
-        return Link(0.0, "the cards do not exist")
+        return RankConnection(0.0, "the cards do not exist")
 
     def examine(*arguments, survey=None):
         monkeypatch.setattr(doctor, "survey_devices", lambda _: survey or Survey(build="CPU"))

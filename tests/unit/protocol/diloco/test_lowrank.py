@@ -21,7 +21,7 @@ from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.lowrank import (
     Factors,
     LowRankLayout,
-    Piece,
+    MatrixPiece,
     cut,
     directions,
     estimate,
@@ -74,7 +74,7 @@ def made(kind: str, rows: int, columns: int, seed: int) -> np.ndarray:
 def test_any_matrix_at_any_momentum(rows: int, columns: int, rank: int, kind: str, past: str, seed: int) -> None:
     """The same bits from both implementations; directions are orthonormal; and what is not sent is never more than what
     there was, nor is it after the codec."""
-    parts = segments((Piece(0, rows, columns, seed % 1000),), rank)
+    parts = segments((MatrixPiece(0, rows, columns, seed % 1000),), rank)
     x, momentum = made(kind, rows, columns, seed), made(past, rows, columns, seed + 1)
     codec = get_codec("lowrank")
     found = []
@@ -110,7 +110,7 @@ def test_any_matrix_at_any_momentum(rows: int, columns: int, rank: int, kind: st
 def test_it_is_the_part_in_the_rows_of_q_or_in_the_columns_of_u(rows: int, columns: int, rank: int, seed: int) -> None:
     """By numpy's own linear algebra, in float64; so it is linear, and the mean of what travels is what travels of the
     mean."""
-    parts = segments((Piece(0, rows, columns, 0),), rank)
+    parts = segments((MatrixPiece(0, rows, columns, 0),), rank)
     xs = [made("normal", rows, columns, seed + i) for i in range(3)]
     both = directions(parts, made("normal", rows, columns, seed + 9))
     values = [project(parts, both, x) for x in xs]
@@ -129,7 +129,7 @@ def test_directions_are_those_in_which_the_momentum_lies() -> None:
     rng = np.random.default_rng(5)
     left, right = np.linalg.qr(rng.standard_normal((90, 3)))[0], np.linalg.qr(rng.standard_normal((50, 3)))[0]
     momentum = (left * [3.0, 2.0, 1.0]) @ right.T + 1e-3 * rng.standard_normal((90, 50))
-    parts = segments((Piece(0, 90, 50, 0),), 3)
+    parts = segments((MatrixPiece(0, 90, 50, 0),), 3)
     both = directions(parts, momentum.astype(np.float32).reshape(-1))[0]
     assert both is not None
     for vectors, true in zip(both, (left, right), strict=True):
@@ -139,12 +139,12 @@ def test_directions_are_those_in_which_the_momentum_lies() -> None:
 
 def test_a_momentum_of_fewer_directions_is_filled_up_at_random() -> None:
     momentum = made("low rank", 40, 30, 1)  # of rank 2
-    parts = segments((Piece(0, 40, 30, 0),), 5)
+    parts = segments((MatrixPiece(0, 40, 30, 0),), 5)
     both = directions(parts, momentum)[0]
     assert both is not None
     for vectors in (a.reshape(5, -1) for a in both):
         np.testing.assert_allclose(vectors @ vectors.T, np.eye(5), atol=1e-6)
-    other = directions(segments((Piece(0, 40, 30, 1),), 5), momentum)[0]
+    other = directions(segments((MatrixPiece(0, 40, 30, 1),), 5), momentum)[0]
     assert other is not None
     # The first two are the momentum's, the rest this piece's own.
     overlap = np.linalg.svd(both[0].reshape(5, -1) @ other[0].reshape(5, -1).T)[1]
@@ -160,7 +160,7 @@ def test_vectors_of_the_specification() -> None:
     i, j = np.arange(8)[:, None], np.arange(8)
     x = (((5 * i + 3 * j) % 11 - 5) / 16).astype(np.float32).reshape(-1)
     past = (((3 * i + 5 * j) % 7 - 3) / 8).astype(np.float32).reshape(-1)
-    parts = segments((Piece(0, 8, 8, 0),), 1)
+    parts = segments((MatrixPiece(0, 8, 8, 0),), 1)
     codec = get_codec("lowrank")
     for column, momentum in enumerate((past, np.zeros(64, np.float32))):
         both = directions(parts, momentum)
@@ -179,7 +179,12 @@ def test_vectors_of_the_specification() -> None:
 
 def test_sizes() -> None:
     """4.25 bits a value and as many of them as the factors have, each beginning a block."""
-    pieces = (Piece(0, 96, 96, 0), Piece(9216, 1, 96, 1), Piece(9312, 100, 96, 2), Piece(18912, 6, 8, 3))
+    pieces = (
+        MatrixPiece(0, 96, 96, 0),
+        MatrixPiece(9216, 1, 96, 1),
+        MatrixPiece(9312, 100, 96, 2),
+        MatrixPiece(18912, 6, 8, 3),
+    )
     parts = segments(pieces, 4)
     assert [(p.rank, p.left, p.right, p.end) for p in parts] == [
         (4, 0, 384, 768), (0, 768, 864, 864), (4, 896, 1344, 1728), (0, 1728, 1776, 1776),
@@ -426,7 +431,7 @@ def test_the_estimate_is_the_same_everywhere_and_rises_with_the_share(
 def test_directions_of_a_lower_rank_are_the_first_ones() -> None:
     """So what the estimate says of a rank holds when it is in force."""
     momentum = spectrum([5.0, 4.0, 3.0, 2.0, 1.0])
-    pieces = (Piece(0, 64, 64, 7),)
+    pieces = (MatrixPiece(0, 64, 64, 7),)
     high, low = (directions(segments(pieces, rank), momentum)[0] for rank in (8, 3))
     assert high is not None
     assert low is not None

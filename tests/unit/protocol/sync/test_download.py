@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from atoll.protocol.base.errors import PeerMisbehaved, TransportError
 from atoll.protocol.sim.loop import run
 from atoll.protocol.sync.client import Declined
-from atoll.protocol.sync.download import MAX_LATECOMERS, Downloader, Piece, _Collection
+from atoll.protocol.sync.download import MAX_LATECOMERS, Downloader, DownloadItem, _Collection
 from atoll.protocol.sync.fetcher import Fetcher
 
 from ..rules.counted_runs import commit, run_of
@@ -38,7 +38,9 @@ def requests(slow_lacks_it, fast_fails_after, **options):
             trusted=list, drop=Mock(),
         )  # fmt: skip
         with pytest.raises(TransportError):
-            await downloader.collect([Piece(0, b"", Mock(), 1)], ["fast", "slow"], Mock(), {"slow": DELAY}, **options)
+            await downloader.collect(
+                [DownloadItem(0, b"", Mock(), 1)], ["fast", "slow"], Mock(), {"slow": DELAY}, **options
+            )
 
     run(main())
     return [round(at) for peer, at in asked if peer == "slow"]
@@ -75,7 +77,7 @@ def test_a_running_download_adds_a_few_of_the_peers_that_have_its_pieces_by_now(
             return ["slow", *map(str, range(100))] if now() > 20 else ["slow"]
 
         with pytest.raises(TransportError):
-            await downloader.collect([Piece(0, b"", Mock(), 1)], ["slow"], Mock(), holders=holders)
+            await downloader.collect([DownloadItem(0, b"", Mock(), 1)], ["slow"], Mock(), holders=holders)
 
     run(main())
     assert asked.pop("slow") == 0
@@ -84,7 +86,7 @@ def test_a_running_download_adds_a_few_of_the_peers_that_have_its_pieces_by_now(
 
 
 def test_added_peers_cannot_keep_a_piece_from_the_original_one():
-    piece = Piece(0, b"", Mock(), 1)
+    piece = DownloadItem(0, b"", Mock(), 1)
     collection = _Collection(Mock(now=lambda: 0.0, random=random.Random(0)), [piece], ["first"], Mock(), Mock(), {})
     collection.add(["a", "b"], 4)
     collection.working.update(["first", "a", "b"])

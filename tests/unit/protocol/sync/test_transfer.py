@@ -35,7 +35,7 @@ from atoll.protocol.sim.network import SimNetwork, SimTransport
 from atoll.protocol.storage.checkpoints import blob_span
 from atoll.protocol.storage.store import Store
 from atoll.protocol.sync.client import wait_for_manifest
-from atoll.protocol.sync.download import Piece
+from atoll.protocol.sync.download import DownloadItem
 from atoll.protocol.sync.fetcher import RETRIES, Fetcher, Plan
 from atoll.protocol.sync.server import (
     PROTOCOL,
@@ -816,7 +816,7 @@ def test_a_slow_donor_does_not_hold_up_the_others() -> None:
 def test_a_slow_downlink_gets_no_piece_twice() -> None:
     blobs = [bytes([number]) * 10_000 for number in range(13)]
     held = {blake3(blob).digest(): blob for blob in blobs}
-    pieces = [Piece(index, name, GetChunk(name), 10_000) for index, name in enumerate(held)]
+    pieces = [DownloadItem(index, name, GetChunk(name), 10_000) for index, name in enumerate(held)]
 
     async def program(transport: Transport, fetcher: Fetcher, donors: list[PeerId]) -> None:
         world.network.hosts["joiner"].bandwidth(upload=1e6, download=20_000)
