@@ -75,7 +75,7 @@ class LinkMeter:
     """One member's measurements in one round. Times are seconds since the roster, and rates are bytes per second.
 
     Args:
-        seal: The roster.
+        roster: The sealed roster.
         me: The member's index in it.
         silence: The failure timeout in seconds.
         allowed: The seconds within which a slow member's portion must arrive.

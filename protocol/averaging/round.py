@@ -47,7 +47,7 @@ class Round:
 
     Args:
         around: The peer's services.
-        seal: The sealed roster.
+        roster: The sealed roster.
         signature: The coordinator's signature of the roster.
         roster_id: The hash of the roster.
         theta: This peer's frozen local weights (float32, the whole model; only the fragment is read), or the island's
@@ -57,14 +57,14 @@ class Round:
     def __init__(
         self,
         around: Surroundings,
-        seal: Roster,
+        roster: Roster,
         signature: bytes,
         roster_id: bytes,
         theta: NDArray[np.float32] | Encoded | None,
     ) -> None:
-        state = RoundState(around, seal, signature, roster_id, theta)
+        state = RoundState(around, roster, signature, roster_id, theta)
         self.state = state
-        self.checker = Checker(state) if around.manifest.round.is_checked and seal.parts else None
+        self.checker = Checker(state) if around.manifest.round.is_checked and roster.parts else None
         self.work = PartitionWork(state, self.checker)
         self.reassigner = Reassigner(state, self.work)
         self.gatherer = Gatherer(state, self.work)
@@ -72,7 +72,7 @@ class Round:
 
         # What the engine identifies a round by, and waits for.
         self.around = around
-        self.roster = seal
+        self.roster = roster
         self.roster_id = roster_id
         self.peers = state.peers
         self.me = state.me

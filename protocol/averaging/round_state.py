@@ -98,39 +98,39 @@ class RoundState:
     def __init__(
         self,
         around: Surroundings,
-        seal: Roster,
+        roster: Roster,
         signature: bytes,
         roster_id: bytes,
         theta: NDArray[np.float32] | Encoded | None,
     ) -> None:
         self.around = around
-        self.roster = seal
+        self.roster = roster
         self.signature = signature
         self.roster_id = roster_id
-        self.peers = list(map(PeerId, seal.peers))
+        self.peers = list(map(PeerId, roster.peers))
         """The members, followed by the helpers."""
-        self.members = self.peers[: len(seal.members)]
+        self.members = self.peers[: len(roster.members)]
         self.me = self.peers.index(around.transport.peer_id)
-        self.is_helper = self.me >= len(seal.members)
-        self.slow = seal.slow
+        self.is_helper = self.me >= len(roster.members)
+        self.slow = roster.slow
         """The portion of each slow member, in chunks."""
         self.is_paced = around.manifest.round.pace == "majority"
         """Whether the round follows its faster majority, in which case members measure their links."""
-        self.theta = theta if theta is not None and seal.members[self.me].weight else None
-        self.wire = around.layout.wire(seal.fragment, seal.rank)
+        self.theta = theta if theta is not None and roster.members[self.me].weight else None
+        self.wire = around.layout.wire(roster.fragment, roster.rank)
         """The layout of the fragment's chunks on the wire."""
-        self.merging = around.manifest.merging.of(seal.fragment)
-        self.slot = slot_of(seal, around.layout)
+        self.merging = around.manifest.merging.of(roster.fragment)
+        self.slot = slot_of(roster, around.layout)
         """The round's outer-step slot: the outer step of the head that its commit must build on."""
 
         self.silence = around.manifest.round.silence
         self.started = self.now()
-        self.times = times_of(seal, around.manifest, around.relay, around.usual)
+        self.times = times_of(roster, around.manifest, around.relay, around.usual)
         self.ends = self.started + self.times.deadline
 
-        self.presence = Presence(seal, self.me, around.manifest, around.messenger, self.started)
-        self.meter = LinkMeter(seal, self.me, self.silence, self.times.ideal + self.times.spare)
-        self.averages = Averages(sum(partition.count for partition in seal.parts), self.started)
+        self.presence = Presence(roster, self.me, around.manifest, around.messenger, self.started)
+        self.meter = LinkMeter(roster, self.me, self.silence, self.times.ideal + self.times.spare)
+        self.averages = Averages(sum(partition.count for partition in roster.parts), self.started)
         self.faults = Faults()
         self.reassigned: set[Partition] = set()
         """The partitions that a leader has reassigned, including those that a later generation has overruled."""

@@ -12,8 +12,7 @@ Each of these imports only those before it:
 8. :mod:`.catch_up` moves to a better head.
 9. :mod:`.matchmaking` invites peers, answers invitations and seals the roster.
 
-The constructors keep the argument names of the first release, so ``core`` is a ``Context`` and ``timing`` is a
-``RoundTrigger``. Attributes are named after their classes.
+A part has one name, as an argument and as an attribute: ``election`` is always the ``LeaderElection``.
 
 The entry point is :mod:`.peer`. It may import ``base``, ``codecs``, ``diloco``, ``wire``, ``rules``, ``storage``,
 ``membership``, ``sync`` and ``averaging``.

@@ -45,48 +45,48 @@ class CatchUp:
     """Verifies better heads that other peers claim, and switches to them.
 
     Args:
-        arrived: Awaited after the head has changed.
+        on_new_head: Awaited after the head has changed.
     """
 
     def __init__(
         self,
-        core: Context,
-        heads: HeadTracker,
-        timing: RoundTrigger,
-        training: IslandControl,
-        handing: IslandUpdate,
-        keeping: ProgressSaver,
-        incoming: CommitInbox,
-        restoring: StateRestorer,
-        saving: CheckpointSaver,
-        applying: CommitApplier,
-        ends: RecentCommits,
-        rounds: RoundRunner,
+        context: Context,
+        head_tracker: HeadTracker,
+        trigger: RoundTrigger,
+        island_control: IslandControl,
+        island_update: IslandUpdate,
+        progress_saver: ProgressSaver,
+        inbox: CommitInbox,
+        restorer: StateRestorer,
+        checkpoint_saver: CheckpointSaver,
+        applier: CommitApplier,
+        recent_commits: RecentCommits,
+        runner: RoundRunner,
         *,
-        arrived: Callable[[], Awaitable[None]],
+        on_new_head: Callable[[], Awaitable[None]],
     ) -> None:
-        self._context = core
-        self._head_tracker = heads
-        self._trigger = timing
-        self._island_control = training
-        self._island_update = handing
-        self._progress_saver = keeping
-        self._inbox = incoming
-        self._restorer = restoring
-        self._checkpoint_saver = saving
-        self._applier = applying
-        self._recent_commits = ends
-        self._runner = rounds
-        self._on_new_head = arrived
-        self._transport = core.transport
-        self._store = core.store
-        self._island = core.island
-        self._messenger = core.messenger
-        self._guide = core.guide
-        self._fetcher = core.fetcher
-        self._events = core.events
-        self._silence = core.silence
-        self._wake = core.agenda.wake
+        self._context = context
+        self._head_tracker = head_tracker
+        self._trigger = trigger
+        self._island_control = island_control
+        self._island_update = island_update
+        self._progress_saver = progress_saver
+        self._inbox = inbox
+        self._restorer = restorer
+        self._checkpoint_saver = checkpoint_saver
+        self._applier = applier
+        self._recent_commits = recent_commits
+        self._runner = runner
+        self._on_new_head = on_new_head
+        self._transport = context.transport
+        self._store = context.store
+        self._island = context.island
+        self._messenger = context.messenger
+        self._guide = context.guide
+        self._fetcher = context.fetcher
+        self._events = context.events
+        self._silence = context.silence
+        self._wake = context.agenda.wake
         self._tried_commit_id = b""
         """The last commit that :meth:`_own_round` chose to apply before a fast-forward."""
         self._bodies_ahead: dict[bytes, Body] = {}
@@ -94,7 +94,7 @@ class CatchUp:
         attempt, because the next sync plan may start further along the chain."""
         self._were_donors_busy = False
         """Whether the last attempt found all serving peers busy, and that has already been logged."""
-        self._download = PlanDownload(core, heads)
+        self._download = PlanDownload(context, head_tracker)
 
     def stop(self) -> None:
         """Interrupt the current download because this peer is leaving. Data already received stays on disk."""

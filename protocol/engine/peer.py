@@ -252,7 +252,7 @@ class Peer:
             self._inbox,
             self._restorer,
             self._recent_commits,
-            arrived=self._new_head,
+            on_new_head=self._new_head,
         )
         self._runner = RoundRunner(
             context,
@@ -266,7 +266,7 @@ class Peer:
             self._inbox,
             self._applier,
             self._recent_commits,
-            landed=self._probes.poke,
+            on_landed=self._probes.poke,
         )
         self._is_resting = False
         self._is_hurried = False
@@ -297,7 +297,7 @@ class Peer:
             self._applier,
             self._recent_commits,
             self._runner,
-            arrived=self._new_head,
+            on_new_head=self._new_head,
         )
         self._coordinator = Coordinator(
             context,

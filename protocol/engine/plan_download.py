@@ -32,9 +32,9 @@ class Overruled(Exception):
 class PlanDownload:
     """Fetches the data of verified sync plans, and backs off from the peers that fail to serve it."""
 
-    def __init__(self, context: Context, heads: HeadTracker) -> None:
+    def __init__(self, context: Context, head_tracker: HeadTracker) -> None:
         self._context = context
-        self._head_tracker = heads
+        self._head_tracker = head_tracker
         self._fetcher = context.fetcher
         self._silence = context.silence
         self._download_timeout: asyncio.Timeout | None = None

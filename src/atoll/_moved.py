@@ -641,10 +641,26 @@ CLASSES = {
     "protocol.averaging.in_flight": "Flight",
     "protocol.averaging.round": "Round",
     "protocol.averaging.round_state": "RoundState",
+    "protocol.engine.catch_up": "CatchUp",
+    "protocol.engine.commits.apply_commit": "CommitApplier",
+    "protocol.engine.commits.commit_inbox": "CommitInbox",
+    "protocol.engine.commits.recent_commits": "RecentCommits",
+    "protocol.engine.heads.head_tracker": "HeadTracker",
+    "protocol.engine.matchmaking.coordinator": "Coordinator",
+    "protocol.engine.matchmaking.member": "RoundMember",
+    "protocol.engine.rounds.round_runner": "RoundRunner",
+    "protocol.engine.state.restore_state": "StateRestorer",
+    "protocol.engine.state.save_checkpoint": "CheckpointSaver",
+    "protocol.engine.state.save_progress": "ProgressSaver",
+    "protocol.engine.training.island_control": "IslandControl",
+    "protocol.engine.training.island_update": "IslandUpdate",
+    "protocol.engine.trigger.call_state": "CallState",
     "protocol.engine.trigger.leader_election": "LeaderElection",
+    "protocol.engine.trigger.peer_progress": "PeerProgress",
+    "protocol.engine.trigger.progress_reporter": "ProgressReporter",
     "protocol.engine.trigger.round_trigger": "RoundTrigger",
 }
-"""For a current module, the classes that get attributes from :mod:`._old_attributes`, separated by spaces."""
+"""For a current module, the classes that get old names from :mod:`._old_attributes`, separated by spaces."""
 
 
 class _AliasImporter:
@@ -727,12 +743,12 @@ class _RenamedLoader(SourceFileLoader):
 def _add_old_attributes(kind: type) -> None:
     from . import _old_attributes
 
-    old = vars(getattr(_old_attributes, kind.__name__))
-    for name, attribute in old.items():
+    old = getattr(_old_attributes, kind.__name__)
+    for name, attribute in vars(old).items():
         if not name.startswith("_"):
             setattr(kind, name, attribute)
-    if "_renamed_field" in old:
-        _old_attributes.accept_keyword(kind, *old["_renamed_field"])
+    if hasattr(old, "_old_keywords"):
+        _old_attributes.accept_keyword(kind, old._old_keywords)
 
 
 def install() -> None:

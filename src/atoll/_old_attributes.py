@@ -1,4 +1,4 @@
-"""The attributes that classes had in 0.1.0 and 0.2.0, and where their values are now.
+"""The attributes and keywords that classes had in 0.1.0 and 0.2.0, and where their values are now.
 
 :mod:`._moved` copies the members of each class here to the real class of the same name, and gives each function to
 its old module. atoll itself uses none of them, and type checkers do not see them.
@@ -6,10 +6,10 @@ its old module. atoll itself uses none of them, and type checkers do not see the
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import cached_property, wraps
 from operator import attrgetter
-from typing import Any
+from typing import Any, ClassVar
 
 
 def _moved_to(path: str) -> property:
@@ -22,14 +22,14 @@ def _moved_to(path: str) -> property:
     return property(attrgetter(path), write, doc=f"The released name of ``{path}``.")
 
 
-def accept_keyword(kind: type, old: str, new: str) -> None:
-    """Let the constructor of a dataclass or a named tuple take a renamed field under its old name too."""
+def accept_keyword(kind: type, renamed: Mapping[str, str]) -> None:
+    """Let a constructor take its arguments under their old names too. ``renamed`` maps those to the current ones."""
     name = "__new__" if issubclass(kind, tuple) else "__init__"
     construct = getattr(kind, name)
 
     @wraps(construct)
     def with_old_name(*arguments: object, **keywords: object) -> object:
-        return construct(*arguments, **{new if key == old else key: value for key, value in keywords.items()})
+        return construct(*arguments, **{renamed.get(key, key): value for key, value in keywords.items()})
 
     setattr(kind, name, with_old_name)
 
@@ -60,6 +60,7 @@ class Flight:
 
 
 class RoundState:
+    _old_keywords: ClassVar = {"seal": "roster"}
     seal = _moved_to("roster")
     place = _moved_to("slot")
     chunks = _moved_to("averages.chunks")
@@ -68,6 +69,7 @@ class RoundState:
 
 
 class Round:
+    _old_keywords: ClassVar = {"seal": "roster"}
     seal = _moved_to("roster")
     place = _moved_to("slot")
     signature = _moved_to("state.signature")
@@ -83,19 +85,49 @@ class Round:
     signed = _moved_to("voter.signed")
 
 
-class LeaderElection:
+class _EnginePart:
+    _old_keywords: ClassVar = {
+        "applying": "applier",
+        "arrived": "on_new_head",
+        "catching_up": "catch_up",
+        "core": "context",
+        "ends": "recent_commits",
+        "engagement": "call_state",
+        "handing": "island_update",
+        "heads": "head_tracker",
+        "incoming": "inbox",
+        "keeping": "progress_saver",
+        "landed": "on_landed",
+        "reporting": "reporter",
+        "reports": "peer_progress",
+        "restoring": "restorer",
+        "rounds": "runner",
+        "saving": "checkpoint_saver",
+        "succession": "election",
+        "timing": "trigger",
+        "training": "island_control",
+    }
+
+
+# These parts of the engine have only old keywords.
+CallState = CatchUp = CheckpointSaver = CommitApplier = CommitInbox = Coordinator = HeadTracker = _EnginePart
+IslandControl = IslandUpdate = PeerProgress = ProgressReporter = ProgressSaver = RecentCommits = _EnginePart
+RoundMember = RoundRunner = StateRestorer = _EnginePart
+
+
+class LeaderElection(_EnginePart):
     reluctant = _penalised("reluctant")
     sealless = _penalised("sealless")
     hasty = _penalised("hasty")
     misleading = _penalised("misleading")
 
 
-class RoundTrigger:
+class RoundTrigger(_EnginePart):
     deaf = _penalised("deaf")
 
 
 class Counters:
-    _renamed_field = "in_vain", "consecutive_skips"
+    _old_keywords: ClassVar = {"in_vain": "consecutive_skips"}
     in_vain = _moved_to("consecutive_skips")
 
     def let_go(self: Any) -> None:
@@ -143,12 +175,12 @@ class DataConfig:
 
 
 class Observation:
-    _renamed_field = "ought", "should_step"
+    _old_keywords: ClassVar = {"ought": "should_step"}
     ought = _moved_to("should_step")
 
 
 class CpuUsage:
-    _renamed_field = "wants", "is_runnable"
+    _old_keywords: ClassVar = {"wants": "is_runnable"}
     wants = _moved_to("is_runnable")
 
 

@@ -13,10 +13,10 @@ from atoll.protocol.wire.transport import PeerId
 
 
 class Presence:
-    """Tracks the members and helpers of one roster, which are named by their index in ``seal.peers``.
+    """Tracks the members and helpers of one roster, which are named by their index in ``roster.peers``.
 
     Args:
-        seal: The roster.
+        roster: The sealed roster.
         me: This peer's index.
         manifest: The run's manifest.
         messenger: Knows when each peer was last heard.

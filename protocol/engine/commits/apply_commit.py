@@ -55,44 +55,44 @@ class CommitApplier:
     """Applies commits, whether or not this peer was a member of their round.
 
     Args:
-        arrived: Awaited after the head has changed.
+        on_new_head: Awaited after the head has changed.
     """
 
     def __init__(
         self,
-        core: Context,
-        training: IslandControl,
-        handing: IslandUpdate,
-        saving: CheckpointSaver,
-        keeping: ProgressSaver,
-        succession: LeaderElection,
-        timing: RoundTrigger,
-        incoming: CommitInbox,
-        restoring: StateRestorer,
-        ends: RecentCommits,
+        context: Context,
+        island_control: IslandControl,
+        island_update: IslandUpdate,
+        checkpoint_saver: CheckpointSaver,
+        progress_saver: ProgressSaver,
+        election: LeaderElection,
+        trigger: RoundTrigger,
+        inbox: CommitInbox,
+        restorer: StateRestorer,
+        recent_commits: RecentCommits,
         *,
-        arrived: Callable[[], Awaitable[None]],
+        on_new_head: Callable[[], Awaitable[None]],
     ) -> None:
-        self._context = core
-        self._island_control = training
-        self._island_update = handing
-        self._checkpoint_saver = saving
-        self._progress_saver = keeping
-        self._election = succession
-        self._trigger = timing
-        self._inbox = incoming
-        self._restorer = restoring
-        self._recent_commits = ends
-        self._on_new_head = arrived
-        self._transport = core.transport
-        self._me = core.me
-        self._manifest = core.manifest
-        self._layout = core.layout
-        self._island = core.island
-        self._directory = core.directory
-        self._flights = core.flights
-        self._events = core.events
-        self._refuse = core.refuse
+        self._context = context
+        self._island_control = island_control
+        self._island_update = island_update
+        self._checkpoint_saver = checkpoint_saver
+        self._progress_saver = progress_saver
+        self._election = election
+        self._trigger = trigger
+        self._inbox = inbox
+        self._restorer = restorer
+        self._recent_commits = recent_commits
+        self._on_new_head = on_new_head
+        self._transport = context.transport
+        self._me = context.me
+        self._manifest = context.manifest
+        self._layout = context.layout
+        self._island = context.island
+        self._directory = context.directory
+        self._flights = context.flights
+        self._events = context.events
+        self._refuse = context.refuse
         self.contributed = 0
         """This peer's tokens that commits have averaged since the process started."""
 

@@ -24,26 +24,26 @@ COMMITS = 16
 class CommitInbox:
     """The inbox of received commits: those that build on our head, and a few further ahead."""
 
-    def __init__(self, core: Context, heads: HeadTracker, engagement: CallState) -> None:
-        self._context = core
-        self._head_tracker = heads
-        self._call_state = engagement
-        self._signer = core.signer
-        self._manifest = core.manifest
-        self._layout = core.layout
-        self._flights = core.flights
-        self._wake = core.agenda.wake
+    def __init__(self, context: Context, head_tracker: HeadTracker, call_state: CallState) -> None:
+        self._context = context
+        self._head_tracker = head_tracker
+        self._call_state = call_state
+        self._signer = context.signer
+        self._manifest = context.manifest
+        self._layout = context.layout
+        self._flights = context.flights
+        self._wake = context.agenda.wake
         # The extra room holds all the commits further ahead that a single identity can fabricate.
-        self.commits: deque[tuple[bytes, Commit]] = deque(maxlen=COMMITS + core.flights.lookahead - 1)
+        self.commits: deque[tuple[bytes, Commit]] = deque(maxlen=COMMITS + context.flights.lookahead - 1)
         self._spurned: deque[bytes] = deque(maxlen=64)
         """Ids of commits that are invalid despite a majority of signatures."""
         self._missed: deque[bytes] = deque(maxlen=64)
         """Ids of commits whose chunks could not be fetched from their members."""
-        first_pause = waits.FIRST_DISTRUST(core.silence)
-        longest_pause = waits.LONGEST_DISTRUST(core.silence)
-        self._signers_of_missed = Backoff(core.transport.now, first_pause, longest_pause)
+        first_pause = waits.FIRST_DISTRUST(context.silence)
+        longest_pause = waits.LONGEST_DISTRUST(context.silence)
+        self._signers_of_missed = Backoff(context.transport.now, first_pause, longest_pause)
         """Backoff for the signers of such commits. A commit signed only by them does not abort our round."""
-        self._signers_of_invalid = Backoff(core.transport.now, first_pause, longest_pause)
+        self._signers_of_invalid = Backoff(context.transport.now, first_pause, longest_pause)
         """The same backoff for the signers of invalid commits."""
 
     def offer(self, peer: PeerId, commit: Commit) -> None:

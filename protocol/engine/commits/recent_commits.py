@@ -14,8 +14,8 @@ from atoll.protocol.wire.transport import PeerId
 class RecentCommits:
     """The newest commits that this process applied. It keeps as many as rounds may be in flight."""
 
-    def __init__(self, core: Context) -> None:
-        self._context = core
+    def __init__(self, context: Context) -> None:
+        self._context = context
         self._commits: dict[bytes, tuple[Commit, float]] = {}
         """Each commit and the time at which it was applied, by roster id."""
         self._resent_at: dict[PeerId, float] = {}

@@ -20,17 +20,17 @@ from .split_watch import SplitWatch
 class HeadTracker:
     """The heads that other peers claim, and how far this peer trusts each claim."""
 
-    def __init__(self, core: Context) -> None:
-        self._context = core
-        self._guide = core.guide
-        self._silence = core.silence
-        self._wake = core.agenda.wake
-        self._reached = core.agenda.reached
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._guide = context.guide
+        self._silence = context.silence
+        self._wake = context.agenda.wake
+        self._reached = context.agenda.reached
         self.claimed: dict[PeerId, Head] = {}
         """The head that each peer last claimed."""
         self.ahead: dict[PeerId, Head] = {}
         """The claims worth verifying: heads that are better than ours, or that descend from the organiser's anchor."""
-        self.doubts = Backoff(core.transport.now, core.silence, waits.LONGEST_DISTRUST(core.silence))
+        self.doubts = Backoff(context.transport.now, context.silence, waits.LONGEST_DISTRUST(context.silence))
         """Backoff for peers that claimed a head that could not be fetched."""
         self._unresponsive: dict[PeerId, bool] = {}
         """The backed-off peers that did not answer at all, which does not disprove their claims. The value says whether
@@ -50,7 +50,7 @@ class HeadTracker:
         """The task that is verifying the better heads, if any."""
         self.plan: Plan | None = None
         """A verified sync plan to a better head, if any."""
-        self.split = SplitWatch(core)
+        self.split = SplitWatch(context)
 
     def look_again(self) -> None:
         """Recompute which claims are worth verifying, after our head or the organiser's anchor has changed."""

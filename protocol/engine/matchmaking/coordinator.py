@@ -54,35 +54,35 @@ class Coordinator:
 
     def __init__(
         self,
-        core: Context,
-        heads: HeadTracker,
-        succession: LeaderElection,
-        reports: PeerProgress,
-        timing: RoundTrigger,
-        training: IslandControl,
-        engagement: CallState,
-        incoming: CommitInbox,
-        rounds: RoundRunner,
-        catching_up: CatchUp,
+        context: Context,
+        head_tracker: HeadTracker,
+        election: LeaderElection,
+        peer_progress: PeerProgress,
+        trigger: RoundTrigger,
+        island_control: IslandControl,
+        call_state: CallState,
+        inbox: CommitInbox,
+        runner: RoundRunner,
+        catch_up: CatchUp,
     ) -> None:
-        self._context = core
-        self._head_tracker = heads
-        self._election = succession
-        self._peer_progress = reports
-        self._trigger = timing
-        self._island_control = training
-        self._call_state = engagement
-        self._inbox = incoming
-        self._runner = rounds
-        self._catch_up = catching_up
-        self._transport = core.transport
-        self._me = core.me
-        self._manifest = core.manifest
-        self._layout = core.layout
-        self._messenger = core.messenger
-        self._directory = core.directory
-        self._penalties = core.penalties
-        self._silence = core.silence
+        self._context = context
+        self._head_tracker = head_tracker
+        self._election = election
+        self._peer_progress = peer_progress
+        self._trigger = trigger
+        self._island_control = island_control
+        self._call_state = call_state
+        self._inbox = inbox
+        self._runner = runner
+        self._catch_up = catch_up
+        self._transport = context.transport
+        self._me = context.me
+        self._manifest = context.manifest
+        self._layout = context.layout
+        self._messenger = context.messenger
+        self._directory = context.directory
+        self._penalties = context.penalties
+        self._silence = context.silence
         self._awaited_head_check: asyncio.Task[None] | None = None
         """The last check of better heads that one of our matchmakings waited for."""
         self._undecided_call: Calling | None = None

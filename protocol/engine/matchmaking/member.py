@@ -34,30 +34,30 @@ class RoundMember:
 
     def __init__(
         self,
-        core: Context,
-        heads: HeadTracker,
-        succession: LeaderElection,
-        timing: RoundTrigger,
-        training: IslandControl,
-        engagement: CallState,
-        rounds: RoundRunner,
+        context: Context,
+        head_tracker: HeadTracker,
+        election: LeaderElection,
+        trigger: RoundTrigger,
+        island_control: IslandControl,
+        call_state: CallState,
+        runner: RoundRunner,
     ) -> None:
-        self._context = core
-        self._head_tracker = heads
-        self._election = succession
-        self._trigger = timing
-        self._island_control = training
-        self._call_state = engagement
-        self._runner = rounds
-        self._transport = core.transport
-        self._me = core.me
-        self._manifest = core.manifest
-        self._layout = core.layout
-        self._island = core.island
-        self._messenger = core.messenger
-        self._flights = core.flights
-        self._silence = core.silence
-        self._wake = core.agenda.wake
+        self._context = context
+        self._head_tracker = head_tracker
+        self._election = election
+        self._trigger = trigger
+        self._island_control = island_control
+        self._call_state = call_state
+        self._runner = runner
+        self._transport = context.transport
+        self._me = context.me
+        self._manifest = context.manifest
+        self._layout = context.layout
+        self._island = context.island
+        self._messenger = context.messenger
+        self._flights = context.flights
+        self._silence = context.silence
+        self._wake = context.agenda.wake
         self._parked: dict[PeerId, Invite] = {}
         """Invitations that build on a commit that this peer is about to apply."""
         self._entered: dict[tuple[PeerId, bytes], bytes] = {}

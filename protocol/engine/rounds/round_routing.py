@@ -33,11 +33,13 @@ class RoundRouting:
 
     helping: Helping
 
-    def __init__(self, context: Context, call_state: CallState, inbox: CommitInbox, recent: RecentCommits) -> None:
+    def __init__(
+        self, context: Context, call_state: CallState, inbox: CommitInbox, recent_commits: RecentCommits
+    ) -> None:
         self._context = context
         self._call_state = call_state
         self._inbox = inbox
-        self._recent_commits = recent
+        self._recent_commits = recent_commits
         self._transport = context.transport
         self._me = context.me
         self._signer = context.signer

@@ -78,45 +78,47 @@ class RoundRunner(RoundRouting):
     """Starts rounds and applies their results. Its base class routes messages and streams to them.
 
     Args:
-        landed: Called whenever a round has finished.
+        on_landed: Called whenever a round has finished.
     """
 
     def __init__(
         self,
-        core: Context,
-        training: IslandControl,
-        heads: HeadTracker,
-        succession: LeaderElection,
-        reports: PeerProgress,
-        timing: RoundTrigger,
-        reporting: ProgressReporter,
-        engagement: CallState,
-        incoming: CommitInbox,
-        applying: CommitApplier,
-        ends: RecentCommits,
+        context: Context,
+        island_control: IslandControl,
+        head_tracker: HeadTracker,
+        election: LeaderElection,
+        peer_progress: PeerProgress,
+        trigger: RoundTrigger,
+        reporter: ProgressReporter,
+        call_state: CallState,
+        inbox: CommitInbox,
+        applier: CommitApplier,
+        recent_commits: RecentCommits,
         *,
-        landed: Callable[[], None],
+        on_landed: Callable[[], None],
     ) -> None:
-        super().__init__(core, engagement, incoming, ends)
-        self._island_control = training
-        self._head_tracker = heads
-        self._election = succession
-        self._peer_progress = reports
-        self._trigger = timing
-        self._reporter = reporting
-        self._applier = applying
-        self._on_landed = landed
-        self._events = core.events
-        self._spawn = core.tasks.spawn
+        super().__init__(context, call_state, inbox, recent_commits)
+        self._island_control = island_control
+        self._head_tracker = head_tracker
+        self._election = election
+        self._peer_progress = peer_progress
+        self._trigger = trigger
+        self._reporter = reporter
+        self._applier = applier
+        self._on_landed = on_landed
+        self._events = context.events
+        self._spawn = context.tasks.spawn
         self._unfit: dict[PeerId, None] = {}
         """The peers that failed as reducers in a round on this base."""
         self.withholders: list[PeerId] = []
         """The peers from which the run's auditor gets no evidence."""
-        self.checks = Checks(core.transport, core.events, core.store.vectors.folder, core.manifest.layout.parameters)
+        self.checks = Checks(
+            context.transport, context.events, context.store.vectors.folder, context.manifest.layout.parameters
+        )
         self.checks.on_fault = self._penalise_reducer
-        succession.liars = self.checks.liars
-        self.ratings = HelperRatings(lambda peer: core.transport.admission.is_bootstrap(peer))
-        self.helping = Helping(core, self.checks, self._surround)
+        election.liars = self.checks.liars
+        self.ratings = HelperRatings(lambda peer: context.transport.admission.is_bootstrap(peer))
+        self.helping = Helping(context, self.checks, self._surround)
         self._attempts = _Attempts(-1, 0.0)
 
     def _penalise_reducer(self, peer: PeerId) -> None:

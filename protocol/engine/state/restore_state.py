@@ -30,16 +30,16 @@ class StateRestorer:
         theta0: Builds the initial weights (float32, one element per model parameter), or a phase's base state.
     """
 
-    def __init__(self, core: Context, heads: HeadTracker, theta0: Callable[[], Floats | GlobalState]) -> None:
-        self._context = core
-        self._head_tracker = heads
+    def __init__(self, context: Context, head_tracker: HeadTracker, theta0: Callable[[], Floats | GlobalState]) -> None:
+        self._context = context
+        self._head_tracker = head_tracker
         self._theta0 = theta0
-        self._transport = core.transport
-        self._manifest = core.manifest
-        self._layout = core.layout
-        self._codec = core.codec
-        self._store = core.store
-        self._events = core.events
+        self._transport = context.transport
+        self._manifest = context.manifest
+        self._layout = context.layout
+        self._codec = context.codec
+        self._store = context.store
+        self._events = context.events
         self._recoveries = 0
         self._rebuilt_head_id = GENESIS.id
         """The id of the head whose state was last rebuilt from disk."""

@@ -25,13 +25,13 @@ class CheckpointSaver:
         in_use: Returns what other peers are downloading, from a given outer step on. That data is kept a little longer.
     """
 
-    def __init__(self, core: Context, handing: IslandUpdate, *, in_use: Callable[[int], InUse]) -> None:
-        self._context = core
-        self._island_update = handing
+    def __init__(self, context: Context, island_update: IslandUpdate, *, in_use: Callable[[int], InUse]) -> None:
+        self._context = context
+        self._island_update = island_update
         self._in_use = in_use
-        self._transport = core.transport
-        self._store = core.store
-        self._events = core.events
+        self._transport = context.transport
+        self._store = context.store
+        self._events = context.events
         self._task: asyncio.Task[None] | None = None
         self._began = 0.0
         self._rests_until = 0.0

@@ -25,16 +25,16 @@ class ProgressSaver:
         every: The seconds between two saves. 0 disables saving.
     """
 
-    def __init__(self, core: Context, training: IslandControl, timing: RoundTrigger, *, every: float) -> None:
-        self._context = core
-        self._island_control = training
-        self._trigger = timing
-        self._transport = core.transport
-        self._store = core.store
-        self._island = core.island
-        self._events = core.events
+    def __init__(self, context: Context, island_control: IslandControl, trigger: RoundTrigger, *, every: float) -> None:
+        self._context = context
+        self._island_control = island_control
+        self._trigger = trigger
+        self._transport = context.transport
+        self._store = context.store
+        self._island = context.island
+        self._events = context.events
         # With several fragments, each commit changes the head and would invalidate what was saved for the others.
-        self.every = every if core.layout.fragments == 1 else 0.0
+        self.every = every if context.layout.fragments == 1 else 0.0
         self.at = float("inf")
         """The time of the next save."""
         self._has_warned = False

@@ -44,20 +44,20 @@ ENDLESS = 10**6
 class IslandControl:
     """Drives the island on behalf of rounds, and tracks whether it is frozen or training ahead of one."""
 
-    def __init__(self, core: Context) -> None:
-        self._context = core
-        self._transport = core.transport
-        self._manifest = core.manifest
-        self._layout = core.layout
-        self._island = core.island
-        self._flights = core.flights
-        self._events = core.events
-        rules = core.manifest.round
-        outer = core.manifest.outer
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._transport = context.transport
+        self._manifest = context.manifest
+        self._layout = context.layout
+        self._island = context.island
+        self._flights = context.flights
+        self._events = context.events
+        rules = context.manifest.round
+        outer = context.manifest.outer
         momentum = outer.momentum if outer.optimizer == "nesterov" else 0.0
         self.rule = Overlap(Merge(rules.merge), lr=outer.lr, mu=momentum, alpha=rules.mix, share=rules.eager)
         """How a commit is merged with the steps that were taken during its round."""
-        self.accounts = Accounts(core.layout, rules.inner_steps)
+        self.accounts = Accounts(context.layout, rules.inner_steps)
         """The uncommitted work of each fragment."""
         self.frozen = True
         """Whether the island is frozen. It starts out frozen."""
@@ -70,9 +70,11 @@ class IslandControl:
         """The seconds that the last freeze or snapshot took."""
         self.encoded: Encoded | None = None
         """The contribution that an on-device encoder made for the round, or None if there is none."""
-        self.lossy = core.island is not None and not core.codec.lossless and core.manifest.codec.error_feedback > 0
+        self.lossy = (
+            context.island is not None and not context.codec.lossless and context.manifest.codec.error_feedback > 0
+        )
         """Whether there is an error-feedback residual, here or on the island."""
-        self._life = core.island.life if core.island is not None else 0
+        self._life = context.island.life if context.island is not None else 0
         """The incarnation of the island that ``accounts`` refers to."""
         self._has_warned_of_freeze = False
         """Whether a failed freeze has been reported since the last one that succeeded."""

@@ -78,12 +78,12 @@ class IslandUpdate:
     has trained on since, and of all its counters if ``of`` is None.
     """
 
-    def __init__(self, core: Context, training: IslandControl) -> None:
-        self._context = core
-        self._island_control = training
-        self._layout = core.layout
-        self._island = core.island
-        self._flights = core.flights
+    def __init__(self, context: Context, island_control: IslandControl) -> None:
+        self._context = context
+        self._island_control = island_control
+        self._layout = context.layout
+        self._island = context.island
+        self._flights = context.flights
         self._untold_id = b""
         """The id of the last lease-only commit, which an on-device encoder is not told of."""
         self._told_id = b""

@@ -28,9 +28,9 @@ class Invitation:
 class CallState:
     """Tracks the single matchmaking that a peer takes part in at a time."""
 
-    def __init__(self, core: Context, succession: LeaderElection) -> None:
-        self._context = core
-        self._election = succession
+    def __init__(self, context: Context, election: LeaderElection) -> None:
+        self._context = context
+        self._election = election
         self.calling: Calling | None = None
         """The matchmaking that this peer is coordinating, if any."""
         self.whose: PeerId | None = None

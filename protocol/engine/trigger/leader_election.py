@@ -53,17 +53,17 @@ class _BusyClaim(NamedTuple):
 class LeaderElection:
     """Orders the candidates for coordinator, and notes who has failed in that role."""
 
-    def __init__(self, core: Context, heads: HeadTracker) -> None:
-        self._context = core
-        self._head_tracker = heads
-        self._transport = core.transport
-        self._me = core.me
-        self._messenger = core.messenger
-        self._directory = core.directory
-        self._flights = core.flights
-        self._silence = core.silence
-        self._penalties = core.penalties
-        self.rosters = core.rosters
+    def __init__(self, context: Context, head_tracker: HeadTracker) -> None:
+        self._context = context
+        self._head_tracker = head_tracker
+        self._transport = context.transport
+        self._me = context.me
+        self._messenger = context.messenger
+        self._directory = context.directory
+        self._flights = context.flights
+        self._silence = context.silence
+        self._penalties = context.penalties
+        self.rosters = context.rosters
         self.ready_since: float | None = None
         """The time since which this peer has reported that it is ready."""
         self._unanswered_since: dict[PeerId, float] = {}
@@ -80,7 +80,7 @@ class LeaderElection:
         """The peers that have answered our invitations on this base with ``Busy``."""
 
         # What the committed rosters have shown
-        self._links = RosterLinks(core)
+        self._links = RosterLinks(context)
         self._last_roster: dict[str, bool] = {}
         """The members of the last committed roster, and whether each is reachable."""
         self._last_deadline = 0.0

@@ -16,13 +16,13 @@ from atoll.protocol.wire.transport import PeerId
 class PeerProgress:
     """Stores the latest report of each peer, and builds this peer's own."""
 
-    def __init__(self, core: Context, training: IslandControl) -> None:
-        self._context = core
-        self._island_control = training
-        self._transport = core.transport
-        self._island = core.island
-        self._flights = core.flights
-        self._silence = core.silence
+    def __init__(self, context: Context, island_control: IslandControl) -> None:
+        self._context = context
+        self._island_control = island_control
+        self._transport = context.transport
+        self._island = context.island
+        self._flights = context.flights
+        self._silence = context.silence
         self.heard: dict[PeerId, tuple[Report, float]] = {}
         """Each peer's latest report and the time at which it arrived."""
 

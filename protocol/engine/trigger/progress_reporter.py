@@ -33,21 +33,26 @@ class ProgressReporter:
     """Sends this peer's reports, and keeps its displayed state up to date."""
 
     def __init__(
-        self, core: Context, heads: HeadTracker, reports: PeerProgress, succession: LeaderElection, timing: RoundTrigger
+        self,
+        context: Context,
+        head_tracker: HeadTracker,
+        peer_progress: PeerProgress,
+        election: LeaderElection,
+        trigger: RoundTrigger,
     ) -> None:
-        self._context = core
-        self._head_tracker = heads
-        self._peer_progress = reports
-        self._election = succession
-        self._trigger = timing
-        self._transport = core.transport
-        self._manifest = core.manifest
-        self._messenger = core.messenger
-        self._flights = core.flights
-        self._silence = core.silence
+        self._context = context
+        self._head_tracker = head_tracker
+        self._peer_progress = peer_progress
+        self._election = election
+        self._trigger = trigger
+        self._transport = context.transport
+        self._manifest = context.manifest
+        self._messenger = context.messenger
+        self._flights = context.flights
+        self._silence = context.silence
         self.soon = Wakeup()
         """Set this to send a report early, after a change that others should know about."""
-        self._advice = WaitingAdvice(core, heads)
+        self._advice = WaitingAdvice(context, head_tracker)
         self._idle_since: float | None = None
         """The time since which this peer has had no samples, across commits. None while it has some."""
         self._last_news: tuple[Head, bool, int | None, bool] | None = None

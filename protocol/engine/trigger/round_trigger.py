@@ -52,28 +52,28 @@ class RoundTrigger:
 
     def __init__(
         self,
-        core: Context,
-        heads: HeadTracker,
-        succession: LeaderElection,
-        reports: PeerProgress,
-        training: IslandControl,
+        context: Context,
+        head_tracker: HeadTracker,
+        election: LeaderElection,
+        peer_progress: PeerProgress,
+        island_control: IslandControl,
     ) -> None:
-        self._context = core
-        self._head_tracker = heads
-        self._election = succession
-        self._peer_progress = reports
-        self._island_control = training
-        self._transport = core.transport
-        self._me = core.me
-        self._manifest = core.manifest
-        self._rules = core.manifest.round
+        self._context = context
+        self._head_tracker = head_tracker
+        self._election = election
+        self._peer_progress = peer_progress
+        self._island_control = island_control
+        self._transport = context.transport
+        self._me = context.me
+        self._manifest = context.manifest
+        self._rules = context.manifest.round
         self._is_by_tokens = self._rules.by == "tokens"
-        self._messenger = core.messenger
-        self._flights = core.flights
-        self._rosters = core.rosters
-        self._silence = core.silence
-        self._reached = core.agenda.reached
-        self._late_peers = LatePeers(core, heads, lambda: self.slack().interval)
+        self._messenger = context.messenger
+        self._flights = context.flights
+        self._rosters = context.rosters
+        self._silence = context.silence
+        self._reached = context.agenda.reached
+        self._late_peers = LatePeers(context, head_tracker, lambda: self.slack().interval)
         self._lease_calls: Counter[PeerId] = Counter()
         """Per peer, the lease-only rounds that we have called for it since it last contributed."""
         self._lease_pauses: dict[PeerId, float] = {}
@@ -82,7 +82,7 @@ class RoundTrigger:
         """The time since which a regular round has been due on this base."""
         self._starved_since: float | None = None
         """The time since which a lease-only round has been due, if this peer would call it in another's place."""
-        self.alone_since = core.transport.now()
+        self.alone_since = context.transport.now()
         """The time since which no other peer has been live at our head."""
         self._looking_since: float | None = None
         """The time since which others have been known to have a head while this peer has none."""
@@ -93,7 +93,7 @@ class RoundTrigger:
         self._is_call_unsealed = False
         """Whether our last invitation on this base has led to no roster."""
         self._objection_timer: _ObjectionTimer | None = None
-        self._wait_log = WaitLog(core.transport.now)
+        self._wait_log = WaitLog(context.transport.now)
 
     def is_resting(self) -> bool:
         """Return whether the pause before our next call is still running."""

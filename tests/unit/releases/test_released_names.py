@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from atoll import _old_attributes
 from atoll._moved import MODULES, RENAMED
 from tests.support.source_tree import PACKAGES, imports, sources
 
@@ -27,6 +28,17 @@ def released_names():
 RELEASED = released_names()
 
 
+def current_keywords(kind, by_position, by_keyword):
+    """Return the current names of a constructor's released arguments, after checking that it takes the old ones."""
+    renamed = getattr(getattr(_old_attributes, kind.__name__, None), "_old_keywords", {})
+    if not renamed.keys() & {*by_position, *by_keyword}:
+        return by_position, by_keyword
+    # Python reports the first keyword that it does not know, before the constructor runs.
+    with pytest.raises(TypeError, match="unexpected keyword argument 'last'"):
+        kind(**dict.fromkeys([*by_position, *by_keyword, "last"]))
+    return [renamed.get(name, name) for name in by_position], [renamed.get(name, name) for name in by_keyword]
+
+
 @pytest.mark.parametrize("name", RELEASED)
 def test_released_names_and_arguments_exist(name):
     module = importlib.import_module(f"atoll.{name}" if name else "atoll")
@@ -40,6 +52,8 @@ def test_released_names_and_arguments_exist(name):
             found = getattr(found, member)
         if is_callable:
             by_position, _, by_keyword = (part.split() for part in arguments.partition("*"))
+            if member == "__init__":
+                by_position, by_keyword = current_keywords(getattr(module, first), by_position, by_keyword)
             parameters = [p for p in inspect.signature(found).parameters.values() if p.name not in ("self", "cls")]
             positional = [p.name for p in parameters if p.kind is p.POSITIONAL_OR_KEYWORD]
             assert positional[: len(by_position)] == by_position, entry

@@ -72,7 +72,7 @@ class Candidate:
             inbox,
             Mock(),
             Mock(),
-            landed=Mock(),
+            on_landed=Mock(),
         )
         runner.run = AsyncMock()
         self.coordinator = Coordinator(

@@ -26,7 +26,7 @@ def is_downloaded(anchored, *, is_own_anchored):
     fetcher = SimpleNamespace(download=trickle, blobs=0)
     context = SimpleNamespace(fetcher=fetcher, guide=guide, head=head_at(13), silence=0.005, stopping=False, store=None)
     try:
-        asyncio.run(PlanDownload(context, heads=None).checkpoint(FORK, SimpleNamespace(donors=["donor"])))
+        asyncio.run(PlanDownload(context, head_tracker=None).checkpoint(FORK, SimpleNamespace(donors=["donor"])))
     except Overruled:
         return False
     return True
