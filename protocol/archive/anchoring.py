@@ -120,8 +120,9 @@ class Anchoring:
         sealed = self._anchors.delegated
         marks = {
             peer: (sealed, known.record.head.height > 0)
-            for peer, known in self._peer.directory.known.items() if known.record is not None and sealed
-        }  # fmt: skip
+            for peer, known in self._peer.directory.known.items()
+            if known.record is not None and sealed
+        }
         due = [peer for peer, mark in marks.items() if self._given.get(peer) != mark][:AT_ONCE]
         self._given = {peer: mark for peer, mark in self._given.items() if peer in marks}
         self._given |= {peer: marks[peer] for peer in due}

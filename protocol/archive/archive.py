@@ -114,10 +114,17 @@ class Archive:
         self.digests: dict[bytes, bytes] = {}
         """The state digest after the newest commit that was applied and hashed, by the commit's id."""
         self.peer = peer = _ArchivePeer(
-            transport=transport, signer=signer, manifest=manifest, store=store, events=self._on_event,
-            theta0=self.history.initial, name="archive", version=version, linger=float("inf"),
+            transport=transport,
+            signer=signer,
+            manifest=manifest,
+            store=store,
+            events=self._on_event,
+            theta0=self.history.initial,
+            name="archive",
+            version=version,
+            linger=float("inf"),
             on_head=self._on_head,
-        )  # fmt: skip
+        )
         self._server = HistoryServer(transport, store, admits=peer.donor.admits, warn=self._warn)
         offer = InitialOffer(transport, self.history.initial, lambda: self.history.has_initial)
         peer.donor.initial = self._server.initial = offer
@@ -308,8 +315,10 @@ class Archive:
         """
         head = self.peer.head
         is_ending = head.outer_step >= self._manifest.outer_steps - 2
-        nodes = [
-            peer for peer, record in self.records.items()
-            if record.state in (*CANDIDATE_STATES, "finished") and (is_ending or record.head.height == 0 < head.height)
-        ]  # fmt: skip
+        nodes = []
+        for peer, record in self.records.items():
+            is_node = record.state in (*CANDIDATE_STATES, "finished")
+            lacks_chain = record.head.height == 0 < head.height
+            if is_node and (is_ending or lacks_chain):
+                nodes.append(peer)
         self.peer.messenger.post_all(nodes, Heard(head, head.round))

@@ -122,13 +122,21 @@ class Report:
             for peer, tokens in self.contributors.most_common()
         ]
         return {
-            "ok": not self.problems, "complete": self.is_complete, "head": head and _head(head),
+            "ok": not self.problems,
+            "complete": self.is_complete,
+            "head": head and _head(head),
             "anchor": checked and _head(checked.anchor.head) | {"held": checked.is_held},
             "later_head": later and _head(later.head) | {"peer": later.peer, "confirmed": later.is_confirmed},
-            "tokens": self.tokens, "signed": self.signed, "unsigned": self.unsigned, "missing": self.missing,
-            "replayed": self.replayed, "digest": self.digest, "checkpoints": self.checkpoints,
-            "contributors": contributors, "problems": [asdict(problem) for problem in self.problems],
-        }  # fmt: skip
+            "tokens": self.tokens,
+            "signed": self.signed,
+            "unsigned": self.unsigned,
+            "missing": self.missing,
+            "replayed": self.replayed,
+            "digest": self.digest,
+            "checkpoints": self.checkpoints,
+            "contributors": contributors,
+            "problems": [asdict(problem) for problem in self.problems],
+        }
 
 
 def _head(head: Head) -> dict[str, Any]:
@@ -186,10 +194,15 @@ class Verifier:
     """
 
     def __init__(
-        self, manifest: Manifest, signer: Signer, source: Source, *,
-        initial: Callable[[], GlobalState | None] = lambda: None, offload: Callable[..., Awaitable[Any]] = inline,
+        self,
+        manifest: Manifest,
+        signer: Signer,
+        source: Source,
+        *,
+        initial: Callable[[], GlobalState | None] = lambda: None,
+        offload: Callable[..., Awaitable[Any]] = inline,
         on_progress: OnProgress = lambda phase, done, total: None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._manifest = manifest
         self._layout = manifest.layout
         self._signer = signer

@@ -60,9 +60,17 @@ EXACT_DIVISOR = 4
 
 
 def make_layout(
-    parameters: int, chunk: int, layers: Layers, fragments: int, packing: Packing, columns: Sequence[int] = (),
-    rank: int = 0, *, exact: int = 0, buffers: int = 0,
-) -> ChunkLayout:  # fmt: skip
+    parameters: int,
+    chunk: int,
+    layers: Layers,
+    fragments: int,
+    packing: Packing,
+    columns: Sequence[int] = (),
+    rank: int = 0,
+    *,
+    exact: int = 0,
+    buffers: int = 0,
+) -> ChunkLayout:
     """Return the layout that cuts a model into chunks and fragments.
 
     Each run of adjacent tensors of the same fragment is cut every ``chunk`` elements, and its last chunk may be
@@ -97,9 +105,15 @@ def make_layout(
 
 @lru_cache(maxsize=64)
 def _listed_layout(
-    parameters: int, chunk: int, layers: Layers, fragments: int, packing: Packing, columns: Sequence[int], rank: int,
+    parameters: int,
+    chunk: int,
+    layers: Layers,
+    fragments: int,
+    packing: Packing,
+    columns: Sequence[int],
+    rank: int,
     borders: tuple[int, int],
-) -> ChunkLayout:  # fmt: skip
+) -> ChunkLayout:
     """Return a layout that lists its chunks. All phases of a run share it, as it takes 0.3 MB for 1B parameters.
 
     No chunk crosses one of the ``borders``, and the exact chunks begin at the first.

@@ -114,9 +114,18 @@ class GlobalState:
                 self._hashes[2 * i] = self._hashes[2 * i + 1] = None
 
     def step(
-        self, index: int, mean: Floats, *, lr: float, mu: float, kind: str = "nesterov", phase: int = 0,
-        period: int = 1, buffers: int = 0, share: float = 1.0,
-    ) -> None:  # fmt: skip
+        self,
+        index: int,
+        mean: Floats,
+        *,
+        lr: float,
+        mu: float,
+        kind: str = "nesterov",
+        phase: int = 0,
+        period: int = 1,
+        buffers: int = 0,
+        share: float = 1.0,
+    ) -> None:
         """Apply the outer step to one chunk. The caller must already have validated all chunks of the commit.
 
         The last ``buffers`` elements of the model take the step of ``sgd`` with a learning rate of 1 instead, which

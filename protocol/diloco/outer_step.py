@@ -19,9 +19,16 @@ KINDS = ("nesterov", "delayed-nesterov", "sgd")
 
 
 def outer_step(
-    params: Floats, momentum: Floats, mean: Floats, lr: float, mu: float, kind: str = "nesterov", *,
-    phase: int = 0, period: int = 1,
-) -> None:  # fmt: skip
+    params: Floats,
+    momentum: Floats,
+    mean: Floats,
+    lr: float,
+    mu: float,
+    kind: str = "nesterov",
+    *,
+    phase: int = 0,
+    period: int = 1,
+) -> None:
     """Apply one outer step of DiLoCo (arXiv:2311.08105) to one chunk, in place.
 
     The constants lr, μ and w = 1/period are rounded to float32, and ``[·]`` marks one rounding to float32. Each

@@ -159,7 +159,8 @@ class Schedule:
             return until_tokens
         pace = sum(
             told.tokens / (told.steps * told.step_time)
-            for told in running if told.leased and told.steps and told.step_time
-        )  # fmt: skip
+            for told in running
+            if told.leased and told.steps and told.step_time
+        )
         # Missing tokens always mean a wait, however fast a peer claims to be.
         return max(until_tokens, missing / pace if pace else math.inf, MOMENT)

@@ -157,24 +157,46 @@ class HivemindTransport(Transport):
         if isinstance(validator, RecordGate):
             self.passes = validator.passes
         self.dht = self._dht = HivemindDht(
-            run_id, self.peer_id, keys=keys, validator=validator, client=client_mode,
-            seeds=[item.peer for item in bootstrap_peers], allows=lambda peer, use: self.admission.allows(peer, use),
-        )  # fmt: skip
+            run_id,
+            self.peer_id,
+            keys=keys,
+            validator=validator,
+            client=client_mode,
+            seeds=[item.peer for item in bootstrap_peers],
+            allows=lambda peer, use: self.admission.allows(peer, use),
+        )
         self._supervisor = Supervisor(
-            self.peer_id, options, folder, self._dht, self._handlers.keys(), clock=self.now, on_stream=self._arrived,
+            self.peer_id,
+            options,
+            folder,
+            self._dht,
+            self._handlers.keys(),
+            clock=self.now,
+            on_stream=self._arrived,
             on_started=lambda: self._discovery.wake(),
             on_restarted=lambda: self._spawn(self._discovery.ping_recent(), "ping recent peers"),
             on_address_lost=lambda: self._liveness.doubt_all(),
-        )  # fmt: skip
+        )
         self._forwarder = Forwarder(self._spawn)
         self._discovery: Discovery = Discovery(
-            self._supervisor, self._dht, self._book, bootstrap_peers, self._run, clock=self.now,
-            is_active=lambda peer: self._liveness.speaks(peer), make_stream=self._stream, forwarder=self._forwarder,
-        )  # fmt: skip
+            self._supervisor,
+            self._dht,
+            self._book,
+            bootstrap_peers,
+            self._run,
+            clock=self.now,
+            is_active=lambda peer: self._liveness.speaks(peer),
+            make_stream=self._stream,
+            forwarder=self._forwarder,
+        )
         self._relay = RelayClient(
-            self._supervisor, self._book, self._protocol(RELAY), clock=self.now, spawn=self._spawn,
+            self._supervisor,
+            self._book,
+            self._protocol(RELAY),
+            clock=self.now,
+            spawn=self._spawn,
             has_streams=lambda peer: any(stream.peer == peer for stream in self._streams),
-        )  # fmt: skip
+        )
         self._liveness: Liveness = Liveness(
             self._supervisor, self._streams.keys(), clock=self.now, spawn=self._spawn, relayed_at=self._relay.heard
         )
@@ -589,9 +611,14 @@ class HivemindTransport(Transport):
     def _stream(self, pipe: Pipe, peer: PeerId) -> FrameStream:
         is_local = peer in self.local_peers
         stream = FrameStream(
-            pipe, peer, clock=self.now, on_moved=(lambda sent, received: None) if is_local else self._moved,
-            on_closed=self._finishing, windows=self._windows, limiters=(None, None) if is_local else self.limiters,
-        )  # fmt: skip
+            pipe,
+            peer,
+            clock=self.now,
+            on_moved=(lambda sent, received: None) if is_local else self._moved,
+            on_closed=self._finishing,
+            windows=self._windows,
+            limiters=(None, None) if is_local else self.limiters,
+        )
         self._streams[stream] = None
         return stream
 

@@ -52,9 +52,17 @@ class Forming:
     """
 
     def __init__(
-        self, transport: Transport, manifest: StageManifest, member: LaneMember, *, census: Callable[[], Census],
-        is_ready: Callable[[], bool], events: Events, refused: Callable[[PeerId, str], None], box: Box | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        transport: Transport,
+        manifest: StageManifest,
+        member: LaneMember,
+        *,
+        census: Callable[[], Census],
+        is_ready: Callable[[], bool],
+        events: Events,
+        refused: Callable[[PeerId, str], None],
+        box: Box | None = None,
+    ) -> None:
         self._transport, self._manifest, self._member, self._lane = transport, manifest, member, member.lane
         self._census, self._is_ready, self._events, self._refused = census, is_ready, events, refused
         self._silence = manifest.round.silence

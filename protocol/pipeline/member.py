@@ -248,9 +248,15 @@ class LaneMember(Island):
             return self._snapshot()
 
     async def resume(
-        self, *, reload: bool, spent: float, outer_step: int, of: Snapshot | None = None, ahead: int | None = None,
+        self,
+        *,
+        reload: bool,
+        spent: float,
+        outer_step: int,
+        of: Snapshot | None = None,
+        ahead: int | None = None,
         until: int | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         async with self._device:
             if reload:
                 await self.compute.load()

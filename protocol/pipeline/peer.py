@@ -40,9 +40,14 @@ class StagePeer(Peer):
     manifest: StageManifest
 
     def __init__(
-        self, *, volunteer: Placement, island: LaneMember, linger: float = LINGER, box: Box | None = None,
+        self,
+        *,
+        volunteer: Placement,
+        island: LaneMember,
+        linger: float = LINGER,
+        box: Box | None = None,
         **arguments: Any,
-    ) -> None:  # fmt: skip
+    ) -> None:
         events = arguments.pop("events")
 
         def on_event(event: str, /, **fields: Any) -> None:
@@ -56,9 +61,15 @@ class StagePeer(Peer):
         super().__init__(island=island, linger=math.inf, events=on_event, **arguments)
         self.member = island
         self.forming = Forming(
-            volunteer.transport, self.manifest, island, census=lambda: volunteer.census, is_ready=self._is_current,
-            events=self._events, refused=self._refuse, box=box,
-        )  # fmt: skip
+            volunteer.transport,
+            self.manifest,
+            island,
+            census=lambda: volunteer.census,
+            is_ready=self._is_current,
+            events=self._events,
+            refused=self._refuse,
+            box=box,
+        )
         if box is not None:
             self.rates.link = box.link
             self._probes.same_machine = box.peers

@@ -49,9 +49,18 @@ class Volunteer:
     """
 
     def __init__(
-        self, transport: Transport, signer: Signer, manifest: Manifest, events: Events, *, name: str = "",
-        version: str = "", is_reachable: bool = True, pinned: int | None = None, size: int = 1,
-    ) -> None:  # fmt: skip
+        self,
+        transport: Transport,
+        signer: Signer,
+        manifest: Manifest,
+        events: Events,
+        *,
+        name: str = "",
+        version: str = "",
+        is_reachable: bool = True,
+        pinned: int | None = None,
+        size: int = 1,
+    ) -> None:
         self.transport = transport
         self.census = Census(manifest, [()] * manifest.stages.count, transport.wall())
         """The latest census. It is kept up to date only while the node has no lane."""
@@ -91,19 +100,32 @@ class Volunteer:
 
         def record(expires: float) -> Record:
             return Record(
-                run=manifest.run_id, peer=transport.peer_id, issued=transport.wall(), expires=expires,
-                addresses=tuple(transport.addresses()), state=state, head=GENESIS, version=self._version,
-                reachable=self._is_reachable, name=self._name,
-            )  # fmt: skip
+                run=manifest.run_id,
+                peer=transport.peer_id,
+                issued=transport.wall(),
+                expires=expires,
+                addresses=tuple(transport.addresses()),
+                state=state,
+                head=GENESIS,
+                version=self._version,
+                reachable=self._is_reachable,
+                name=self._name,
+            )
 
         def withdraw() -> None:
             nonlocal state
             state = "leaving"
 
         directory = Directory(
-            transport, self._signer, manifest, record=record, refused=_ignore, changed=_ignore, told=_ignore,
+            transport,
+            self._signer,
+            manifest,
+            record=record,
+            refused=_ignore,
+            changed=_ignore,
+            told=_ignore,
             forgotten=_ignore,
-        )  # fmt: skip
+        )
         publishing = asyncio.ensure_future(directory.publish())
         try:
             yield withdraw

@@ -451,9 +451,10 @@ class Store:
         anchor = self.lineage.anchor
         if anchor is not None:
             leaving = [
-                entry for entry in self.log.entries()
+                entry
+                for entry in self.log.entries()
                 if anchor.head.height < entry.head.height < below and self.lineage.holds(entry.id)
-            ]  # fmt: skip
+            ]
             commits = [self.log.commit(entry.id) for entry in leaving]
             bodies = [encode(commit.body) for commit in commits if commit is not None]
             if bodies:

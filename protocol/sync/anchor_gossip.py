@@ -349,9 +349,14 @@ class AnchorTracker:
             self._told = now
             self._publish()
             self._events(
-                "anchor", number=anchor.number, commit=anchor.head.id.hex(), round=anchor.head.round,
-                outer_step=anchor.head.outer_step, height=anchor.head.height, held=now[1],
-            )  # fmt: skip
+                "anchor",
+                number=anchor.number,
+                commit=anchor.head.id.hex(),
+                round=anchor.head.round,
+                outer_step=anchor.head.outer_step,
+                height=anchor.head.height,
+                held=now[1],
+            )
 
     # --- heads
 

@@ -110,9 +110,15 @@ async def send_request(stream: Stream, request: Request | GetManifest, patience:
 
 
 async def ask(
-    transport: Transport, peer: PeerId, request: Request | GetManifest, kind: type[T], *, limit: int, patience: float,
+    transport: Transport,
+    peer: PeerId,
+    request: Request | GetManifest,
+    kind: type[T],
+    *,
+    limit: int,
+    patience: float,
     protocol: str = PROTOCOL,
-) -> T:  # fmt: skip
+) -> T:
     """Send one request on a new stream, and return the response.
 
     Raises:
@@ -128,9 +134,15 @@ async def ask(
 
 
 async def ask_many(
-    transport: Transport, peer: PeerId, requests: Sequence[Request], on_data: Callable[[int, bytes], None], *,
-    limit: int, patience: float, protocol: str = PROTOCOL,
-) -> None:  # fmt: skip
+    transport: Transport,
+    peer: PeerId,
+    requests: Sequence[Request],
+    on_data: Callable[[int, bytes], None],
+    *,
+    limit: int,
+    patience: float,
+    protocol: str = PROTOCOL,
+) -> None:
     """Send requests on one stream, and call ``on_data`` in a worker thread with the index and data of each response.
 
     Raises:

@@ -103,9 +103,16 @@ class Fetcher(Planner):
         """The averages that the current download has, or that the last one got before it failed, by hash. Slow donors
         must not send them twice."""
         self._downloader = Downloader(
-            transport, silence=self._silence, patience=self._patience, parallel=parallel, window=window,
-            progress=progress, joins=joins, trusted=self._trusted, drop=self._drop,
-        )  # fmt: skip
+            transport,
+            silence=self._silence,
+            patience=self._patience,
+            parallel=parallel,
+            window=window,
+            progress=progress,
+            joins=joins,
+            trusted=self._trusted,
+            drop=self._drop,
+        )
         self.blobs = 0
         """Number of checkpoint blobs received so far. They are kept even if the rest of their transfer fails."""
 

@@ -354,10 +354,8 @@ class Planner:
         sizes = [self.averages_size([step.commit.body]) for step in reversed(steps)]
         above = list(accumulate(sizes, initial=0))[:0:-1]
         ids = [step.commit.body.parent for step in steps]
-        places = [
-            at for at in reversed(range(len(ids)))
-            if ids[at] in held and ids[at] != NO_DIGEST and (mine is None or above[at] < above[mine])
-        ]  # fmt: skip
+        offered = [at for at in reversed(range(len(ids))) if ids[at] in held and ids[at] != NO_DIGEST]
+        places = [at for at in offered if mine is None or above[at] < above[mine]]
         whole = 8 * self._layout.parameters
         if missing is None or not places:
             lacks = [whole] * len(places)

@@ -270,9 +270,16 @@ class Invitation:
 
     @classmethod
     def issue(
-        cls, run_id: bytes, owner: Signer, bootstrap_peers: Iterable[str], *, uses: int, expires: int,
-        secret: bytes | None = None, speed: int = 1,
-    ) -> Invitation:  # fmt: skip
+        cls,
+        run_id: bytes,
+        owner: Signer,
+        bootstrap_peers: Iterable[str],
+        *,
+        uses: int,
+        expires: int,
+        secret: bytes | None = None,
+        speed: int = 1,
+    ) -> Invitation:
         """Sign a new ticket.
 
         Args:

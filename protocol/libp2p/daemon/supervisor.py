@@ -264,9 +264,10 @@ class Supervisor:
                 await asyncio.sleep(max(0.0, asked + _ASK_TIMEOUT - self._clock()))
                 if self.daemon is daemon and self.silence.lasts(self._clock() - asked, _ASK_TIMEOUT):
                     log.warning(
-                        "the p2p daemon hangs: %d health checks in a row got no answer within %g s; "
-                        "restarting it", self.silence.questions, _ASK_TIMEOUT,
-                    )  # fmt: skip
+                        "the p2p daemon hangs: %d health checks in a row got no answer within %g s; restarting it",
+                        self.silence.questions,
+                        _ASK_TIMEOUT,
+                    )
                     daemon.kill()
                     await daemon.wait()
             else:

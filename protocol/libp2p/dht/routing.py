@@ -51,9 +51,10 @@ class NodeTable(RoutingTable):  # type: ignore[misc]
     def silent(self, since: float) -> list[PeerID]:
         """Return the nodes not heard from since the time ``since``, longest silent first."""
         return [
-            self.uid_to_peer_id[node_id] for node_id, at in sorted(self._heard.items(), key=lambda item: item[1])
+            self.uid_to_peer_id[node_id]
+            for node_id, at in sorted(self._heard.items(), key=lambda item: item[1])
             if at < since
-        ]  # fmt: skip
+        ]
 
     def _remove(self, node_id: Any) -> None:
         self.buckets[self.get_bucket_index(node_id)].nodes_requested_for_ping.discard(node_id)

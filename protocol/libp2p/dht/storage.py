@@ -51,10 +51,14 @@ class DhtRecords:
     """
 
     def __init__(
-        self, own: PeerId, keys: Iterable[bytes], validator: Validate | Gate,
-        wall: Callable[[], float], draw: Callable[[Sequence[PeerId]], PeerId],
+        self,
+        own: PeerId,
+        keys: Iterable[bytes],
+        validator: Validate | Gate,
+        wall: Callable[[], float],
+        draw: Callable[[Sequence[PeerId]], PeerId],
         may_write: Callable[[PeerId], bool] = lambda peer: True,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._may_write = may_write
         self._own = own
         self._gate: Gate | None = validator if isinstance(validator, Gate) else None

@@ -195,9 +195,7 @@ class Answer:
     seen: str
 
 
-def what_counts(
-    answers: Iterable[Answer], own: Collection[str], versions: Collection[int] = (4, 6)
-) -> list[Answer]:  # fmt: skip
+def what_counts(answers: Iterable[Answer], own: Collection[str], versions: Collection[int] = (4, 6)) -> list[Answer]:
     """Return the answers that are valid evidence.
 
     A success always counts. A failure counts only if the peer saw us at a public address or at one of our own. Any
@@ -209,9 +207,10 @@ def what_counts(
         versions: The IP versions on which we listen. A dial over another version could not have succeeded.
     """
     return [
-        answer for answer in answers
+        answer
+        for answer in answers
         if answer.found or (_version(answer.seen) in versions and (_public(answer.seen) or answer.seen in own))
-    ]  # fmt: skip
+    ]
 
 
 def judge(counted: Collection[Answer], enough: int = 1) -> bool | None:

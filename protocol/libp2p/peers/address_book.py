@@ -79,9 +79,7 @@ class Acquaintances:
         other half of the swarm. The rest are drawn at random, so that a steady supply of short-lived peers that were
         never pinged cannot crowd out the live ones.
         """
-        missed = [
-            peer for peer, known in self._known.items() if now - known.heard > MISSED_AFTER and peer not in but
-        ]  # fmt: skip
+        missed = [peer for peer, known in self._known.items() if now - known.heard > MISSED_AFTER and peer not in but]
         if len(missed) <= count:
             return missed
         missed.reverse()

@@ -104,9 +104,16 @@ class Settings(Section):
         state = self.state
         rules = self.round
         return make_layout(
-            state.parameters, state.chunk, state.layers, rules.fragments, rules.packing, state.columns, self.codec.rank,
-            exact=state.exact, buffers=state.buffers,
-        )  # fmt: skip
+            state.parameters,
+            state.chunk,
+            state.layers,
+            rules.fragments,
+            rules.packing,
+            state.columns,
+            self.codec.rank,
+            exact=state.exact,
+            buffers=state.buffers,
+        )
 
     @cached_property
     def merging(self) -> Merging:
