@@ -18,7 +18,8 @@ def early(fragment: int, due: int, fragments: int, inner_steps: int) -> int:
     steps early in the order of their turns.
     """
     turn = (fragment - due) % fragments
-    return inner_steps - (turn + 1) * inner_steps // fragments
+    due_after = (turn + 1) * inner_steps // fragments
+    return inner_steps - due_after
 
 
 @dataclass
@@ -120,7 +121,9 @@ class Accounts:
         Returns:
             The length of its pseudo-gradient in steps, and the steps taken since the fragment's last round.
         """
-        return max(steps - self._shortened_by[fragment], 0), max(steps - self._steps_before_round[fragment], 0)
+        length = max(steps - self._shortened_by[fragment], 0)
+        since_last_round = max(steps - self._steps_before_round[fragment], 0)
+        return length, since_last_round
 
     def shorten(self, steps: int, fragment: int, share: float) -> None:
         """Record that the pseudo-gradient of a contribution of ``steps`` steps was scaled down to ``share``."""
@@ -197,8 +200,11 @@ class Accounts:
             steps_since_freeze = max(now.steps - of.steps, 0) if of is not None and not overwrite else 0
             before_round = steps_on_island + self._more[fragment].steps - steps_since_freeze
             if of is None and not overwrite:
+                # We took our steps beyond the usual member's during the missed round, so they are fresh. If the usual
+                # member brought 20 and we have 26 new ones, 6 count for the next round.
                 usual = self._missed_steps[fragment]
                 further = before_round - self._steps_before_round[fragment] - usual
-                before_round -= min(max(further, 0), usual)
+                fresh = min(max(further, 0), usual)
+                before_round -= fresh
             self._missed_steps[fragment] = 0
             self._steps_before_round[fragment] = before_round

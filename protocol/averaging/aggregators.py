@@ -172,7 +172,9 @@ class ClippedNorms:
         self._held: dict[int, dict[int, BytesLike]] = {}
         contributors = sum(member.weight > 0 for member in members)
         bytes_per_chunk = max(layout.payload_sizes(codec)) * max(contributors, 1)
-        self.window = min(max(HELD_BYTES // bytes_per_chunk, 1), WINDOW)
+        # Clipping compares all contributions to a chunk, so they are held until the last has arrived or is left out.
+        chunks_that_fit = HELD_BYTES // bytes_per_chunk
+        self.window = min(max(chunks_that_fit, 1), WINDOW)
 
     def add(self, member: int, index: int, data: BytesLike) -> None:
         self._validate(member, index, data)

@@ -295,7 +295,8 @@ async def exchange(  # noqa: PLR0915 - the two directions of one stream, which s
 
 def chunk_buffer(codec: Codec, layout: ChunkLayout) -> bytearray:
     """Allocate a buffer for one encoded chunk. Callers reuse it, because fresh memory has to be zeroed first."""
-    return bytearray(max(own.encoded_size(min(size, layout.parameters)) for own, size in layout.longest(codec)))
+    sizes = [own.encoded_size(min(elements, layout.parameters)) for own, elements in layout.longest(codec)]
+    return bytearray(max(sizes))
 
 
 async def expect_close(stream: Stream) -> None:

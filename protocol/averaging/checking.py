@@ -96,7 +96,8 @@ class Checker:
         sending = len(members) * chunk_seconds(size, len(members), upload)
         receiving = chunk_seconds(size, len(members), slowest_link(members[state.me : state.me + 1]))
         ideal = state.around.manifest.round.in_flight * max(sending, receiving)
-        return state.silence + max(ideal, state.averages.arrived_at - state.started)
+        averages_took = state.averages.arrived_at - state.started
+        return state.silence + max(ideal, averages_took)
 
     def attester(self, course: Course) -> Attester:
         """Return the attester of a partition that this peer reduces."""

@@ -69,7 +69,9 @@ class Checks:
     def discredit(self, accuser: PeerId, height: int) -> int:
         """Ignore a member that has doubted a correct average on a head of this height. Return for how many commits."""
         previous = self._accusers.pop(accuser, _Penalty())
-        commits = min(max(2 * previous.commits, FIRST_IGNORED_COMMITS), MAX_IGNORED_COMMITS)
+        # A doubt makes every member check, so false ones are ignored for 8, 16, 32 and then 64 commits.
+        doubled = max(2 * previous.commits, FIRST_IGNORED_COMMITS)
+        commits = min(doubled, MAX_IGNORED_COMMITS)
         self._accusers[accuser] = _Penalty(commits, height + commits)
         if len(self._accusers) > MAX_REMEMBERED:
             del self._accusers[next(iter(self._accusers))]

@@ -140,7 +140,8 @@ class Shelf:
                     self._descriptor = scratch_file(self._folder, 1)
                     weakref.finalize(self, os.close, self._descriptor)
                 disk = os.fstatvfs(self._descriptor)
-                has_room = disk.f_bavail * disk.f_frsize >= self._reserve + len(data)
+                free_bytes = disk.f_bavail * disk.f_frsize
+                has_room = free_bytes >= self._reserve + len(data)
                 if has_room and os.pwrite(self._descriptor, data, offset) == len(data):
                     return _Stored(self._descriptor, offset, len(data))
         if available_memory() < SPARE_MEMORY:

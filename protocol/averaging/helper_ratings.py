@@ -71,6 +71,7 @@ class HelperRatings:
             if offer is None:
                 continue
             is_vouched = self._is_vouched(peer)
+            # Only a bootstrap peer's offer is believed at once. A stranger starts at the cap on a member's rate.
             first_rate = offer if is_vouched and offer else TOP * median
             rating = self._ratings.get(peer, _Rating(first_rate))
             rate = max(rating.rate, MIN_SHARE_OF_MEDIAN * median)
@@ -91,7 +92,7 @@ class HelperRatings:
             if seconds is not None and peer not in current.state.faults.spoilers:
                 self._ratings[peer] = self._rate_partition(current, partition, seconds)
             elif peer in current.state.faults.observed or peer in current.state.faults.spoilers:
-                self._ratings[peer] = _Rating(0.0)
+                self._ratings[peer] = _Rating(0.0)  # After a failure, it starts again at the lowest rate.
 
     def _rate_partition(self, current: Round, partition: Partition, seconds: float) -> _Rating:
         """Return the new rating of a helper that has delivered its partition within ``seconds`` of the roster."""
@@ -110,7 +111,8 @@ class HelperRatings:
         is_vouched = self._is_vouched(peer)
         if is_vouched and current.lacks_member(partition):
             expected_seconds += current.state.silence  # A stranger could leave a member out just to have this excuse.
-        if seconds > sharing * expected_seconds + waits.LATENCY(current.state.silence):
+        late_after = sharing * expected_seconds + waits.LATENCY(current.state.silence)
+        if seconds > late_after:
             return _Rating(reached, CAREFUL_ROUNDS)
 
         # The others may have set its pace, so a partition that was on time is only a lower bound on its rate.

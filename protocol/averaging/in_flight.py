@@ -235,6 +235,7 @@ class Flights:
             if flight.commit is None:
                 return False
             body = flight.commit.body
+            # A higher commit may still be waiting for the commits of earlier slots.
             is_on_other_fork = body.parent != head.id and body.height <= head.height + 1
             return is_on_other_fork and reached(flight.round.state.ends)
 

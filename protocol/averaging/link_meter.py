@@ -67,7 +67,9 @@ class _Sample(NamedTuple):
 
 
 def _best_from_median(receipts: list[_Sample]) -> float:
-    later = receipts[max(len(receipts) - 1, 0) // 2 :]
+    """Return the highest rate that the lower median receipt or a later one shows, or 0 without receipts."""
+    median = max(len(receipts) - 1, 0) // 2
+    later = receipts[median:]
     return max((receipt.total_bytes / receipt.seconds for receipt in later), default=0.0)
 
 
@@ -119,7 +121,8 @@ class LinkMeter:
         """
         if not any(partition.reducer == reducer for partition in self._roster.parts):
             return
-        self._receipts.setdefault(reducer, _Sample(max(at, _MIN_SECONDS), min(self._confirmed_bytes + size, sent)))
+        believed_bytes = min(self._confirmed_bytes + size, sent)
+        self._receipts.setdefault(reducer, _Sample(max(at, _MIN_SECONDS), believed_bytes))
 
     def received(self, total: int, at: float) -> None:
         """Record that the round's streams have brought ``total`` bytes so far."""
@@ -270,9 +273,11 @@ class LinkMeter:
         rate with which the next portion is as large as what has arrived.
         """
         streams = min(due, len(self._roster.parts))
-        size = max(delivered, due / 2) * account.contribution + streams * size_of(self._roster)
+        chunk_bytes = max(delivered, due / 2) * account.contribution
+        roster_bytes = streams * size_of(self._roster)  # Every reduce stream begins with the roster.
+        measured = (chunk_bytes + roster_bytes) / min(self._allowed, self._seconds_to_commit)
         in_proportion = self._roster.members[self._me].upload / account.load * delivered / due
-        return max(size / min(self._allowed, self._seconds_to_commit), in_proportion)
+        return max(measured, in_proportion)
 
     def _unacknowledged_rate(self, account: Account, due: int) -> float:
         """Return an upper bound on the upload rate of a member that was late and got no receipt.
@@ -316,7 +321,8 @@ class LinkMeter:
         """Return the rate that the round has needed of a member that reduces ``reduced`` chunks."""
         roster = self._roster
         contribution_bytes = (self._chunk_count - reduced) * account.contribution
-        average_bytes = reduced * (len(roster.members) - len(roster.slow) - 1) * account.average
+        receivers = len(roster.members) - len(roster.slow) - 1  # The round does not wait for slow members.
+        average_bytes = reduced * receivers * account.average
         # A sole reducer holds all averages long before it has sent them.
         seconds = self.committed_at if len(roster.parts) == 1 else account.seconds
         return (contribution_bytes + average_bytes) / max(seconds, _MIN_SECONDS)

@@ -201,6 +201,8 @@ def _difference(gauge: Gauge, averaged: Averaged, contributions: list[memoryview
     elif coefficients == merged.coefficients:
         is_false = not _is_encoding_of(gauge, averaged, exact)
     else:
+        # Clipping uses matrix products, which round differently between machines, so coefficients may differ a little.
+        # The combination of the stated ones has the same bits everywhere, and the payload must be its encoding.
         stated = np.frombuffer(coefficients, "<f4")
         if not _are_valid(stated):
             return "has an invalid coefficient"

@@ -89,7 +89,10 @@ def allot(
     max_lease = manifest.round.max_lease
     wants = {}
     for index, member in enumerate(roster.members):
-        if count := min(member.want, max_lease, max_lease if accounts is None else accounts.room(index)):
+        count = min(member.want, max_lease)
+        if accounts is not None:
+            count = min(count, accounts.room(index))
+        if count:
             wants[index] = count
     tags = [tag_of(member.peer) for member in roster.members]
     epoch_size = epoch_units(manifest)
@@ -153,8 +156,10 @@ class _AllotmentTable:
                 ranges += self._holders.pop(holder.tag).ranges
         joined: list[Range] = []
         for start, count in sorted(ranges):
-            if joined and sum(joined[-1]) == start and start % self._epoch_size:
-                joined[-1] = (joined[-1][0], joined[-1][1] + count)
+            touches_previous = bool(joined) and sum(joined[-1]) == start
+            if touches_previous and start % self._epoch_size:  # No range spans two epochs.
+                previous_start, previous_count = joined[-1]
+                joined[-1] = (previous_start, previous_count + count)
             else:
                 joined.append((start, count))
         self._nobody.ranges = joined
@@ -210,7 +215,8 @@ class _AllotmentTable:
                 continue
             # Each move costs downloads, so small differences stay: the slowest must need over 1.5 times as long.
             own_units = self._units_of(holder, epoch)
-            is_uneven = 2 * self._units_of(slowest, epoch) * holder.pace > 3 * own_units * slowest.pace
+            their_units = self._units_of(slowest, epoch)
+            is_uneven = 2 * their_units * holder.pace > 3 * own_units * slowest.pace
             holders = max(self._holder_count(), 1)  # All ranges may be returned ones.
             too_few = self._epoch_size // (REST * holders) if epoch == epochs[0] else 0
             if is_uneven:

@@ -138,7 +138,8 @@ def is_empty(data: bytes) -> bool:
 
 def includes(data: bytes, member: int) -> bool:
     """Return whether a member of the roster has contributed to a valid averaged chunk."""
-    return bool(data[_HEADER.size + member // 8] >> member % 8 & 1)
+    byte, bit = divmod(member, 8)  # The least significant bit comes first.
+    return bool(data[_HEADER.size + byte] >> bit & 1)
 
 
 def size_limit(codec: Codec, elements: int, members: int, merging: Merging) -> int:

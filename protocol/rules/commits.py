@@ -82,6 +82,7 @@ def votes_needed(roster: Roster, manifest: Manifest) -> int:
 
 def lacks_contributors(members: Sequence[Member], manifest: Manifest, slow: Container[int] = ()) -> bool:
     """Return whether a roster that averages has too few members that bring tokens and are not slow."""
+    # A coordinator could otherwise fill its quorum with peers that are absent, idle or listed as slow.
     needed = manifest.round.contributors
     if needed == 1 or not any(member.weight for member in members):
         return False
@@ -330,13 +331,12 @@ def _check_merge_record(body: Body, manifest: Manifest) -> None:
     roster = body.seal
     clipped_bytes = len(roster.members) if manifest.round.robust else 0
     earlier_groups = groups_before(body) if manifest.outer.group_scaling else ()
-    if (
-        len(body.clipped) != clipped_bytes
-        or body.groups != groups_of(roster, earlier_groups, manifest)
-        or (body.idle and not manifest.round.is_checked)
-        # A body with an empty record must use the short form, so that it has only one encoding.
-        or isinstance(body, ExtendedBody) != bool(body.clipped or body.groups)
-    ):
+    fits_roster = len(body.clipped) == clipped_bytes and body.groups == groups_of(roster, earlier_groups, manifest)
+    # Free riders are found from the marks in attestations, which only a run with checks has.
+    has_unfounded_free_riders = bool(body.idle) and not manifest.round.is_checked
+    # A body with an empty record must use the short form, so that it has only one encoding.
+    has_right_form = isinstance(body, ExtendedBody) == bool(body.clipped or body.groups)
+    if not fits_roster or has_unfounded_free_riders or not has_right_form:
         raise PeerMisbehaved("a body whose merge record does not fit its roster or the manifest", roster.coordinator)
 
 
@@ -358,7 +358,9 @@ def _descends(parent: Head, roster: Roster, layout: ChunkLayout) -> bool:
         return False
     if parent.height == base.height:
         return parent == base
-    return parent.height >= base.height + max(steps, 1) and parent.weight >= base.weight and parent.id != base.id
+    # Each slot in between takes a commit. Those that only grant leases add height, but no outer step.
+    lowest_height = base.height + max(steps, 1)
+    return parent.height >= lowest_height and parent.weight >= base.weight and parent.id != base.id
 
 
 def parent_of(body: Body, manifest: Manifest, layout: ChunkLayout) -> Head:
@@ -386,6 +388,7 @@ def check_child(body: Body, parent: Position, manifest: Manifest, layout: ChunkL
     """Raise :class:`PeerMisbehaved` if the body does not follow from ``parent``. The state digest is not checked."""
     if parent_of(body, manifest, layout) != parent.head:
         raise PeerMisbehaved("a body whose base is not the parent", body.seal.coordinator)
+    # An estimate needs the state, so the bodies show only that the rank is unchanged in between.
     is_rank_kept = not manifest.estimates(parent.head.outer_step)
     if is_rank_kept and parent.rank and body.seal.rank != parent.rank:
         raise PeerMisbehaved(

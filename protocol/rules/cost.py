@@ -184,6 +184,7 @@ def _shares_within(
     """
     helper_rates = dict(routes.helpers)
     # A member's link carries 1 + (n - 2) s fragments, and a helper's n s. Solve both for the share s.
+    # Among 6 members, a link that carries 2 fragments allows a member the share 1/4, and a helper 1/3.
     shares = {member: max(time * rate - 1, 0.0) / (members - 2) for member, rate in reducers}
     shares |= {helper: time * rate / members for helper, rate in helper_rates.items()}
 
@@ -240,8 +241,12 @@ def shares_of(parts: Sequence[Partition]) -> dict[int, float]:
 
 def link_seconds(link: Link, load: Load, share: float = 0.0, others: int = 0) -> float:
     """Return the seconds for which a member's link is busy if it reduces ``share`` of the fragment for ``others``."""
-    sent = (1 - share) * load.contribution + others * share * load.average
-    received = (1 - share) * load.average + others * share * load.contribution
+    # As a contributor, it sends the chunks that others reduce, and gets their averages. As a reducer, it gets the
+    # others' contributions to its share, and sends each of them the averages.
+    reduced_elsewhere = 1 - share
+    served = others * share
+    sent = reduced_elsewhere * load.contribution + served * load.average
+    received = reduced_elsewhere * load.average + served * load.contribution
     return max(sent / link.upload, received / link.download)
 
 

@@ -33,7 +33,9 @@ def encoded_size(layout: ChunkLayout, codec: str, members: Sequence[Member]) -> 
 
 def transfer_seconds(size: int, members: int, rate: float) -> float:
     """Return the ideal seconds for a butterfly all-reduce, in which each of n members moves 2(n−1)/n of ``size``."""
-    return 2 * (members - 1) / max(members, 1) * size / rate
+    # A member sends (n−1)/n as a contributor, and as much again as a reducer. Four members each send 1.5 times `size`.
+    fragments_sent = 2 * (members - 1) / max(members, 1)
+    return fragments_sent * size / rate
 
 
 def chunk_seconds(size: int, members: int, rate: float) -> float:
@@ -69,4 +71,8 @@ def deadline_seconds(
     has_contributions = any(member.weight for member in members)
     size = encoded_size(layout, codec, members) if has_contributions else 0
     transfer = transfer_seconds(size, len(members), slowest_link(members, slow))
-    return 4 * silence + 4 * in_flight * transfer
+    # It is generous, because a long deadline only delays a round that has already failed, and a short one aborts good
+    # rounds. A failure timeout of 5 s and a transfer of 10 s give 60 s, with one round in flight.
+    for_failures_and_votes = 4 * silence
+    for_transfers = 4 * in_flight * transfer
+    return for_failures_and_votes + for_transfers

@@ -38,7 +38,9 @@ def capacity(manifest: Manifest) -> int:
     if not _is_scaled(manifest):
         return rules.max_group * manifest.outer.period
     turns = min(TURNS, MAX_GROUPS // rules.fragments)
-    return max(min(rules.max_group * turns, MAX_TAGS // rules.fragments), rules.max_group)
+    # The step is scaled by the groups that the chain remembers, and the fragments share that memory.
+    remembered_nodes = min(rules.max_group * turns, MAX_TAGS // rules.fragments)
+    return max(remembered_nodes, rules.max_group)
 
 
 def tag_of(peer: str, size: int = TAG_BYTES) -> bytes:

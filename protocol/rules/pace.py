@@ -138,8 +138,11 @@ def choose_pace(
     links = completed(links)
     own_seconds = [link_seconds(link, load) for link in links]  # to send one contribution, or receive one average
     everyone = sorted(range(len(links)), key=lambda member: own_seconds[member])
-    needs_one = is_remnant and 2 * links[everyone[-1]].upload < links[everyone[0]].upload
-    majority = _faster_members(everyone, 1 if needs_one else len(links) // 2 + 1, contributors, idle)
+    # Slow members are a minority. Most chunks would otherwise have only half of the members in them, of whom a
+    # dishonest quarter is half. Two peers of a larger swarm are the exception: the rest would miss their long round.
+    is_one_far_slower = is_remnant and 2 * links[everyone[-1]].upload < links[everyone[0]].upload
+    fewest_awaited = 1 if is_one_far_slower else len(links) // 2 + 1
+    majority = _faster_members(everyone, fewest_awaited, contributors, idle)
 
     # The round waits for the majority, and for each other member that would hardly delay it.
     majority_seconds = _majority_seconds(links, load, majority, everyone, reducers, routes)
@@ -206,7 +209,12 @@ def _majority_seconds(
 
 def _spare_seconds(slack: Slack, transfer_seconds: float) -> float:
     """Return how long a round may wait for slow members, beyond the transfer time of the others."""
-    return max(SPARE * slack.interval, (slack.overlap - transfer_seconds) / 2, slack.window - transfer_seconds)
+    # With rounds 100 s apart and a transfer of 10 s, that is 3 s, or 20 s with an overlap of 50 s, or 80 s with a
+    # window of 90 s.
+    always = SPARE * slack.interval
+    within_overlap = (slack.overlap - transfer_seconds) / 2
+    within_window = slack.window - transfer_seconds
+    return max(always, within_overlap, within_window)
 
 
 def _portion(carried_bytes: float, load: Load, roster_bytes: float, streams: int) -> int:
@@ -272,7 +280,9 @@ class Course:
 
     def chunk(self, position: int) -> int:
         """Return the index of the chunk at a position."""
-        return self.part.first + (position - self.part.first + self.offset) % self.part.count
+        # With an offset of 1, the chunks 4 to 7 are averaged in the order 5, 6, 7, 4.
+        rotated = (position - self.part.first + self.offset) % self.part.count
+        return self.part.first + rotated
 
     def start(self, member: int) -> int:
         """Return the first position to which a member contributes. It contributes to all later ones too."""
@@ -292,7 +302,9 @@ def course_of(roster: Roster, part: Partition, turn: int) -> Course:
         if portion < chunks:
             in_earlier_parts = (part.first * portion + shift) // chunks
             in_this_part = (end * portion + shift) // chunks - in_earlier_parts
+            # It contributes to the last positions, so that its chunks have the whole round to arrive.
             starts[member] = end - in_this_part
+    # The order rotates, so that portions cover the fragment evenly from round to round.
     offset = _spread(turn, _GOLDEN_RATIO, part.count)
     return Course(part, offset, frozenset(roster.slow), starts, roster.spare)
 

@@ -32,4 +32,5 @@ def reach(outer_step: int, manifest: Manifest) -> int:
 
     From the last regular round on, including the run's closing rounds, only one round runs at a time.
     """
-    return max(min(manifest.round.in_flight, manifest.regular_steps - 1 - outer_step), 1)
+    slots_before_last = manifest.regular_steps - 1 - outer_step
+    return max(min(manifest.round.in_flight, slots_before_last), 1)

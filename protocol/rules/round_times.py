@@ -50,7 +50,8 @@ def times_of(roster: Roster, manifest: Manifest, relay: Relay, usual: float) -> 
     rules = manifest.round
     members = roster.members
     # The sealed deadline is 4 × silence + 4 × in_flight × transfer time + spare time. Solve it for the transfer time.
-    sealed_travel = max(roster.deadline - roster.spare - 4 * rules.silence, 0.0) / (4 * rules.in_flight)
+    for_transfers = max(roster.deadline - roster.spare - 4 * rules.silence, 0.0)
+    sealed_travel = for_transfers / (4 * rules.in_flight)
     sealed_rate = slowest_link(members, roster.slow)
     if not (roster.parts and sealed_travel):
         return Times(roster.deadline, roster.spare, sealed_travel, sealed_rate)
@@ -71,14 +72,17 @@ def times_of(roster: Roster, manifest: Manifest, relay: Relay, usual: float) -> 
 
     # A slow relay or a single reducer gets the time that it needs. So do the members if the helpers fail.
     needed = max(ideal, unhelped if roster.helpers else 0.0)
-    travel = needed if needed > ROUNDING * sealed_travel else sealed_travel
+    travel = sealed_travel
+    if needed > ROUNDING * sealed_travel:  # Whole chunks explain a smaller difference.
+        travel = needed
     spare = roster.spare
     hindered = math.inf
 
     if rules.pace == "majority":
         # One stated rate must not hold a round for long. The yardstick is a round with no link below the median.
         median_rate = sorted(map(min, links), reverse=True)[len(links) // 2]
-        longest = STRETCH * ideal_time(_raised_to(median_rate, links), load, awaited, reducers, routes.unhelped())
+        yardstick = ideal_time(_raised_to(median_rate, links), load, awaited, reducers, routes.unhelped())
+        longest = STRETCH * yardstick
         travel = min(travel, longest + usual)
         spare = min(spare, longest + usual + rules.silence)
         if manifest.trains_through and roster.slow:
@@ -88,8 +92,11 @@ def times_of(roster: Roster, manifest: Manifest, relay: Relay, usual: float) -> 
         if busy.get(coordinator, 0.0) > longest:
             hindered = longest + 2 * rules.silence
 
+    # No commit's validity depends on time, so each member may correct the sealed deadline for itself.
+    travel_correction = 4 * rules.in_flight * (travel - sealed_travel)
+    spare_correction = spare - roster.spare
     return Times(
-        deadline=roster.deadline + 4 * rules.in_flight * (travel - sealed_travel) + (spare - roster.spare),
+        deadline=roster.deadline + travel_correction + spare_correction,
         spare=spare,
         travel=travel,
         rate=sealed_rate * sealed_travel / travel,

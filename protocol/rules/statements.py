@@ -31,7 +31,10 @@ def statement_of(history: Sequence[Span], units: int, steps: int, manifest: Mani
     """
     spans = last_units(history, units)[-max_spans(manifest) :]
     stated = units_in(spans)
-    return Trained(steps=max(steps * stated // max(units, 1), min(stated, 1)), spans=tuple(spans))
+    stated_steps = steps * stated // max(units, 1)
+    if stated:
+        stated_steps = max(stated_steps, 1)  # The auditor calls a statement without a step false.
+    return Trained(steps=stated_steps, spans=tuple(spans))
 
 
 def units_in(spans: Iterable[Span]) -> int:

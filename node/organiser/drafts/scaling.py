@@ -52,10 +52,13 @@ MAX_BATCH = 1 << 16
 LORA_OUTER_RATE = 1.0
 """Adapters move so slowly that the peers' steps point the same way, and a longer outer step makes up for averaging."""
 MAX_QUORUM = 9
+"""The highest default quorum with a divided batch, so that a night with few nodes does not stop a large run."""
 CROWD, SPARE_SEATS = 1.5, 4
 """This multiple of the planned nodes may train, or this many more. That cost 1.7 % of loss with eight planned."""
 TESTED_GROUP = 64
+"""The most nodes that have been tested in one group."""
 WARMUP_STEPS, MIN_WARMUP, MAX_WARMUP = 40, 0.02, 0.2
+"""The steps of the usual warm-up, and the smallest and the largest share of a run that any warm-up takes."""
 USUAL_MOMENTUM, MUON_MOMENTUM = 0.95, 0.85
 """Muon's usual momentum remembers 20 steps, which is longer than a short round. That of a new run remembers about 7,
 and the outer momentum supplies the longer memory. In the small models that were tried, one process prefers it too."""
@@ -149,7 +152,9 @@ def rehearsal_share(examples: float | None) -> float:
 
 def suited_batch(tokens: int) -> float:
     """Return the tokens in one step of all peers that suit a token budget."""
-    return min(0.58 * math.pow(tokens, 0.571), tokens / USEFUL_STEPS)
+    by_step_law = 0.58 * math.pow(tokens, 0.571)  # arXiv:2503.04715. A billion tokens give about 80,000.
+    for_enough_steps = tokens / USEFUL_STEPS  # This is the smaller one below about 70 million tokens.
+    return min(by_step_law, for_enough_steps)
 
 
 def batch_size(shape: ModelShape, tokens: int, peers: int, optimizer: str) -> int:
@@ -157,12 +162,15 @@ def batch_size(shape: ModelShape, tokens: int, peers: int, optimizer: str) -> in
 
     All peers together take the batch of the Step Law (arXiv:2503.04715), which depends only on the token budget.
     """
-    each = suited_batch(tokens) / peers
-    sequences = round(each / shape.context)
+    tokens_per_peer = suited_batch(tokens) / peers
+    sequences = round(tokens_per_peer / shape.context)
     operations = inner_optimizer(optimizer).operations
     if operations and shape.trained > SMALL:
-        least = min(MUON_TOKENS_PER_WIDTH * shape.width * operations // MUON.operations, tokens // (MIN_STEPS * peers))
-        sequences = max(sequences, math.ceil(least / shape.context))
+        # The optimizer would dominate a smaller step. With Muon, a width of 768 needs 24,576 tokens.
+        efficient_tokens = MUON_TOKENS_PER_WIDTH * shape.width * operations // MUON.operations
+        affordable_tokens = tokens // (MIN_STEPS * peers)
+        fewest_tokens = min(efficient_tokens, affordable_tokens)
+        sequences = max(sequences, math.ceil(fewest_tokens / shape.context))
     return min(max(sequences, 1), MAX_BATCH)
 
 
@@ -172,7 +180,8 @@ def step_examples(trained: float) -> float:
     Three epochs of 50, 1,500, 50,000 and a million examples get steps of 2.3, 8, 37.5 and 128.
     """
     usual = min(USUAL_EXAMPLES, trained / FEW_STEPS)
-    return min(max(usual, trained / USEFUL_STEPS), MAX_EXAMPLES)
+    for_large_data = trained / USEFUL_STEPS  # It exceeds the usual step from 32,000 examples on.
+    return min(max(usual, for_large_data), MAX_EXAMPLES)
 
 
 def example_batch(trained: float, per_sequence: float, peers: int) -> int:
@@ -183,21 +192,26 @@ def example_batch(trained: float, per_sequence: float, peers: int) -> int:
 def is_packing_too_coarse(trained: float, per_sequence: float, peers: int) -> bool:
     """Return whether one packed sequence for each peer already makes too large a step, and so too few steps."""
     suitable = max(step_examples(trained), trained / USEFUL_STEPS, peers)
-    return per_sequence * peers > 1.25 * suitable
+    smallest_packed_step = per_sequence * peers
+    return smallest_packed_step > 1.25 * suitable
 
 
 def most_trainers(trained: float) -> int:
     """Return the most nodes that a run of ``trained`` examples can use. The smallest runs give each two in a step."""
-    return max(int(step_examples(trained) / 2), int(trained / CROWD_STEPS), 2)
+    # Each node needs an example in every step. 1,200 examples allow 4 nodes, and 8,000 allow 20.
+    with_two_examples_each = int(step_examples(trained) / 2)
+    with_larger_steps = int(trained / CROWD_STEPS)
+    return max(with_two_examples_each, with_larger_steps, 2)
 
 
 def longest_round(steps: float, *, is_tuned: bool) -> int:
     """Return the most inner steps that leave enough rounds to a run whose nodes wait for them."""
-    return max(int(steps / (FEW_TUNING_ROUNDS if is_tuned else FEW_ROUNDS)), 1)
+    fewest_rounds = FEW_TUNING_ROUNDS if is_tuned else FEW_ROUNDS
+    return max(int(steps / fewest_rounds), 1)
 
 
 def inner_steps(steps: float) -> int:
-    """Return the inner steps of a round, for a run in which each peer takes ``steps`` steps."""
+    """Return the inner steps of a round if each peer takes ``steps`` steps in the run: 30 for 6,000."""
     return min(max(round(steps / ROUNDS), MIN_INNER_STEPS), MAX_INNER_STEPS)
 
 
@@ -273,7 +287,9 @@ def muon_rate(adamw_rate: float) -> float:
 def lora_rate(parameters: int, alpha: float, steps: float, *, is_rehearsing: bool = False) -> float:
     """Return AdamW's peak rate for adapters on a model of this size."""
     (small, highest), (large, lowest) = SWEPT_LORA_RATES
-    position = math.log(min(max(parameters, small), large) / small) / math.log(large / small)
+    # Interpolate between the two swept sizes on logarithmic scales: 3B parameters get about 6e-4.
+    size = min(max(parameters, small), large)
+    position = math.log(size / small) / math.log(large / small)
     swept = highest * math.pow(lowest / highest, position)
     # Both factors of an adapter learn, so its effect grows with α times the square of the rate.
     swept *= math.sqrt(min(SWEPT_ALPHA / alpha, 1))
@@ -284,7 +300,8 @@ def lora_rate(parameters: int, alpha: float, steps: float, *, is_rehearsing: boo
     # The sweep had large steps. The noise of small ones adds up with the square root of their number.
     # Rehearsal undoes its harm, so such a run keeps the full rate for longer.
     undiminished_steps = TUNING_STEPS if is_rehearsing else FEW_STEPS
-    return _rounded(max(swept * math.sqrt(min(undiminished_steps / steps, 1)), lowest))
+    noise_factor = math.sqrt(min(undiminished_steps / steps, 1))
+    return _rounded(max(swept * noise_factor, lowest))
 
 
 def weight_decay(rate: float, steps: float) -> float:
@@ -295,12 +312,15 @@ def weight_decay(rate: float, steps: float) -> float:
     """
     if steps < LONG_STEPS:
         return 0.0
-    return _rounded(min(1 / (rate * steps), MAX_WEIGHT_DECAY))
+    # A step shrinks the weights by the share rate × decay. Over the run, these shares add up to 1.
+    forgetting_once = 1 / (rate * steps)
+    return _rounded(min(forgetting_once, MAX_WEIGHT_DECAY))
 
 
 def learning_rates(shape: ModelShape, tokens: float, steps: float, optimizer: str) -> dict[str, float]:
     """Return the peak rates for pre-training on ``tokens`` tokens in ``steps`` steps per peer."""
-    adamw = 0.3118 * (6 * shape.trained * tokens) ** -0.125  # arXiv:2401.02954
+    operations = 6 * shape.trained * tokens
+    adamw = 0.3118 * operations**-0.125  # arXiv:2401.02954
     # Muon's updates have a fixed spectral norm, so its rate depends on their number and not on the model's size.
     muon = min(0.6 / math.sqrt(steps), INNER["lr"])
     if inner_optimizer(optimizer).rate == "adamw_lr":
@@ -319,7 +339,8 @@ def muon_settings(rate: float, steps: float, peers: int, momentum: float = MUON_
     """
     # Updates have a fixed size and keep their direction for 1 / (1 − momentum) steps. With a third of that memory,
     # the weights need √3 times the rate to wander as far. Nothing beyond the two momenta has been tried.
-    memory = 1 / (1 - min(max(momentum, MUON_MOMENTUM), USUAL_MOMENTUM))
+    tried_momentum = min(max(momentum, MUON_MOMENTUM), USUAL_MOMENTUM)
+    memory = 1 / (1 - tried_momentum)
     usual_memory = 1 / (1 - USUAL_MOMENTUM)
     # A peer sees 1/peers of the batch, so it needs that many times the steps to average over as many tokens.
     beta2 = min(WHOLE_BATCH_BETA2 ** (1 / peers), MAX_BETA2)
@@ -341,15 +362,28 @@ def _warmup(warmup_steps: int, steps: float) -> float:
 def default_quorum(peers: int, max_group: int, *, is_divided: bool = False) -> int:
     """Return the quorum for the expected peers, which a dishonest quarter of them should not reach.
 
-    With a divided batch, members leave rosters that omit most of them, so a third is enough. Otherwise it is more than
-    half of a full round.
+    Twelve peers get 4 with a divided batch, and otherwise 7.
     """
-    return min(max(min(-(-peers // 3), MAX_QUORUM) if is_divided else min(peers, max_group) // 2 + 1, 2), max_group)
+    if is_divided:
+        # Members refuse a roster that omits most of them, which a high quorum would otherwise have to prevent.
+        # A third is therefore enough, and lets the run go on while many nodes are away. From 36 peers on, the limit
+        # lets a quarter reach the quorum by itself, and the commands warn of that.
+        third = math.ceil(peers / 3)
+        quorum = min(third, MAX_QUORUM)
+    else:
+        full_round = min(peers, max_group)
+        quorum = full_round // 2 + 1
+    quorum = max(quorum, 2)  # With 1, a peer could commit alone.
+    return min(quorum, max_group)
 
 
 def seats(nodes: int, batch: int) -> int:
     """Return the most nodes that can divide the batch of a run that is planned for ``nodes`` with ``batch`` each."""
-    return max(min(batch * nodes, _harmless(nodes), max(TESTED_GROUP, nodes + nodes // 4), MAX_MEMBERS // 2), nodes, 2)
+    with_one_sequence_each = batch * nodes
+    near_tested_size = max(TESTED_GROUP, nodes + nodes // 4)
+    largest_with_tickets = MAX_MEMBERS // 2
+    most = min(with_one_sequence_each, _harmless(nodes), near_tested_size, largest_with_tickets)
+    return max(most, nodes, 2)  # No limit takes a planned node's seat.
 
 
 def crowding(manifest: Manifest) -> list[str]:
@@ -364,6 +398,8 @@ def crowding(manifest: Manifest) -> list[str]:
 
 
 def _harmless(nodes: int) -> int:
+    """Return the most nodes that can divide the batch of ``nodes`` at little cost: 8 for 4, and 24 for 16."""
+    # Each node's optimizer normalises its own noisy gradient, so the mean of many small batches is worse.
     return max(math.ceil(CROWD * nodes), nodes + SPARE_SEATS)
 
 
@@ -421,12 +457,16 @@ def _has_lora_step(given: Given) -> bool:
 
 def outer_rate(peers: int) -> float:
     """Return the outer learning rate, which grows with the peers but not with the model (arXiv:2503.09799)."""
-    return round(0.7 + 0.1 * min(max(math.log2(peers / 4), 0), 2), 2)
+    # It is 0.7 up to 4 peers, 0.8 for 8, and 0.9 from 16 on.
+    doublings = min(max(math.log2(peers / 4), 0), 2)
+    return round(0.7 + 0.1 * doublings, 2)
 
 
 def sparse_outer_rate(peers: int) -> float:
     """Return the outer learning rate for ``sparse``. Few peers send each position, so the mean shrinks with more."""
-    return round(min(max(math.sqrt(peers / 4), 1.0), 2.0), 1)
+    # It is 1 up to 4 peers, 1.4 for 8, and 2 from 16 on.
+    rate = math.sqrt(peers / 4)
+    return round(min(max(rate, 1.0), 2.0), 1)
 
 
 # --- All of it, for a draft
@@ -478,9 +518,10 @@ def recipe(shape: ModelShape, given: Given, tokens: int | None, peers: int) -> d
     has_own_overlap = given.has("round.overlap") and rules.overlap > 0
     steps_per_round = rules.inner_steps
     if not (given.has("round.inner_steps", "round.fragments") or rules.every or has_own_overlap):
-        steps_per_round = inner_steps(budget / step_tokens)
+        budget_steps = budget / step_tokens
+        steps_per_round = inner_steps(budget_steps)
         if not is_pretraining(model):
-            steps_per_round = min(steps_per_round, longest_round(budget / step_tokens, is_tuned=True))
+            steps_per_round = min(steps_per_round, longest_round(budget_steps, is_tuned=True))
     steps = max(tokens / step_tokens, 1) if tokens else given.budget.rounds * steps_per_round
 
     schedule = inner_settings(

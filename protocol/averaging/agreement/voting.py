@@ -349,6 +349,7 @@ class Voter:
         for index, (received, entry) in enumerate(zip(self._state.averages.chunks, body.chunks, strict=True)):
             if received is None or received == entry.hash:
                 continue
+            # A reassigned chunk may exist in two versions. Of any other, the proposer or the reducer is lying.
             is_reassigned = any(index in chunks_of(part) for part in self._state.reassigned)
             if not is_reassigned:
                 return index

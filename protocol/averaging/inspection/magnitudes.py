@@ -108,7 +108,8 @@ class Screen:
         self._own = own
         steps = [member.steps for member in gauge.members if member.weight]
         median_steps = min(statistics.median(steps or [1]), LENGTH_LIMIT * gauge.merging.inner_steps)
-        self._lag = max(median_steps / max(gauge.members[me].steps, 1), 1.0)
+        own_steps = max(gauge.members[me].steps, 1)
+        self._lag = max(median_steps / own_steps, 1.0)
         """How many times more steps the median member has taken. Averages may be that much larger than its own."""
         self._has_majority = len(steps) >= FEWEST
         self._usual: Magnitude | None = None
@@ -181,8 +182,9 @@ class Screen:
             return np.zeros(2)
         # The probes are spread evenly: of 100 chunks, they are 10, 30, 50, 70 and 90.
         # Buffers come last, and are probed only in a fragment that has nothing else.
-        count = self._gauge.layout.count
-        count = next(filter(self._gauge.holds_buffers, range(count)), count) or count
+        all_chunks = self._gauge.layout.count
+        chunks_before_buffers = next(filter(self._gauge.holds_buffers, range(all_chunks)), all_chunks)
+        count = chunks_before_buffers or all_chunks
         indices = sorted({(2 * probe + 1) * count // (2 * PROBES) for probe in range(PROBES)})
         sizes = np.array([self._gauge.of_contribution(index, self._own(index)) for index in indices])
         medians: list[float] = []

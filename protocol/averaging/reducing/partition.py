@@ -148,7 +148,10 @@ class PartitionState:
             if member in self._next_due:
                 self._next_due[member] = index + 1
                 self._delivered_at[member] = self._transport.now()
-                seconds = (self._transport.now() - self._began) * self.part.count / (index + 1 - self.part.first)
+                # Project its pace onto the whole partition: 2 of 10 chunks after 3 s make 15 s.
+                elapsed = self._transport.now() - self._began
+                chunks_so_far = index + 1 - self.part.first
+                seconds = elapsed * self.part.count / chunks_so_far
                 self._seconds_needed[member] = min(self._seconds_needed[member], seconds)
         self._arrived.pulse()
 

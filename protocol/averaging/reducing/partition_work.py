@@ -181,8 +181,12 @@ class PartitionWork:
         around = state.around
         course = self._course(partition)
         # Members time their receipts from the roster, so a partition that was reassigned later sends none.
-        sends_receipts = state.is_paced and partition in state.roster.parts
+        is_sealed = partition in state.roster.parts
+        sends_receipts = state.is_paced and is_sealed
+        # A member that has stated no upload may prove slow. It gets as long as a slow member would have got.
         window_left = state.started + around.window - state.now()
+        unmeasured_wait = max(window_left, state.silence) if state.is_paced else math.inf
+        cutoff = state.ends - waits.VOTE(state.silence)  # Contributions stop early, to leave time for signing.
         reducer = Reducer(
             around.transport,
             state.wire,
@@ -192,17 +196,17 @@ class PartitionWork:
             partition,
             merging=state.merging,
             silence=state.silence,
-            cutoff=state.ends - waits.VOTE(state.silence),
+            cutoff=cutoff,
             sink=self._hold,
             refused=state.log_refusal,
             floor=lambda: state.after_stall(state.started),
-            silent=state.presence.absent_for if partition in state.roster.parts else self._absent_from_reassigned,
+            silent=state.presence.absent_for if is_sealed else self._absent_from_reassigned,
             witness=around.witness,
             course=course,
             attester=self._checker.attester(course) if self._checker is not None else None,
             on_burst=self._acknowledge if sends_receipts else None,
             throttle=self.throttle,
-            unmeasured_wait=max(window_left, state.silence) if state.is_paced else math.inf,
+            unmeasured_wait=unmeasured_wait,
         )
         self._serving[partition.first, partition.count] = reducer
         return reducer.run(self._own())
@@ -317,7 +321,9 @@ class PartitionWork:
         """Return whether the rosters with which all of its streams begin exceed the margin of this member's portion."""
         state = self._state
         contribution, _ = self.traffic.mean_chunk_sizes()
-        return len(state.roster.parts) * size_of(state.roster) > (1 - MARGIN) * state.slow[state.me] * contribution
+        roster_bytes = len(state.roster.parts) * size_of(state.roster)
+        margin_bytes = (1 - MARGIN) * state.slow[state.me] * contribution
+        return roster_bytes > margin_bytes
 
     async def _wait_for_portion(self) -> bool:
         """Wait for the receipts of this slow member's portion. Return False if a proposal or the outcome came first."""

@@ -97,7 +97,8 @@ class Reassigner:
         sizes = self._sizes(partition)
         whole_partition = transfer_seconds(sum(sizes), len(state.members), state.times.rate)
         one_chunk = chunk_seconds(max(sizes, default=0), len(state.members), state.times.rate)
-        return waits.REDUCER(state.silence) + max(whole_partition, 3 * one_chunk) + state.times.spare
+        transfer = max(whole_partition, 3 * one_chunk)
+        return waits.REDUCER(state.silence) + transfer + state.times.spare
 
     def _sizes(self, partition: Partition) -> list[int]:
         codec = self._state.around.replica.codec

@@ -75,7 +75,9 @@ class Traffic:
             return self._final_account
         contribution, average = self.mean_chunk_sizes()
         sent, received = self._on_link()
-        load = max((sent + received) / max(sum(self.own()), 1), 1.0)
+        # If other rounds in flight have moved as many bytes on this link as this one, the load is 2.
+        own_bytes = max(sum(self.own()), 1)
+        load = max((sent + received) / own_bytes, 1.0)
         return Account(
             state.roster,
             state.me,

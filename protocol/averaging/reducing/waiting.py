@@ -113,7 +113,8 @@ class Waiting(PartitionState):
 
         A slower member would leave the others no time for their remaining chunks.
         """
-        return self._began + self._allowed_delay + self._chunk_allowance * (index + 1 - self.part.first)
+        chunks_so_far = index + 1 - self.part.first
+        return self._began + self._allowed_delay + self._chunk_allowance * chunks_so_far
 
     async def _wait_for_slow(self, index: int) -> None:
         """Wait for the slow members' contributions to a chunk while spare time is left. Being late is not a fault."""
@@ -125,7 +126,8 @@ class Waiting(PartitionState):
             if self._course.is_trained_through:
                 # They were sending during any wait for others, so the leader does not allow for both waits.
                 spare = min(spare, self._late_at(index) - now)
-            seconds_left = min(max(spare, planned_left), self._cutoff - now)
+            until_cutoff = self._cutoff - now
+            seconds_left = min(max(spare, planned_left), until_cutoff)
             hopeless = [member for member in missing if seconds_left <= 0 or self._silent(member) > self._silence]
             if hopeless:
                 for member in hopeless:

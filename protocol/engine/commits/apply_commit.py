@@ -317,7 +317,9 @@ class CommitApplier:
         groups = (len(self._directory.known) + 1) / self._manifest.round.max_group
         crowding = min(max(groups, 1.0), CROWD)
         delays = self._donors(body.seal, ideal_seconds)
-        timeout = waits.FETCH(self._context.silence) + 4 * crowding * ideal_seconds + max(delays.values(), default=0)
+        for_transfer = 4 * crowding * ideal_seconds
+        until_last_is_asked = max(delays.values(), default=0)
+        timeout = waits.FETCH(self._context.silence) + for_transfer + until_last_is_asked
         async with asyncio.timeout(timeout):
             return await self._context.fetcher.chunks(body, list(delays), self._flights.recent, delays)
 

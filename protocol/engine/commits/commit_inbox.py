@@ -258,6 +258,7 @@ class CommitInbox:
         if commit_id in self._spurned:
             return False
         votes = ballot.votes
+        # Votes stay valid after a round is aborted, so those that we kept and the new ones may make a commit together.
         if limbo is not None and commit_id in limbo.round.voter.proposals:
             known = limbo.round.voter.proposals[commit_id].votes
             known |= new_votes(body, commit_id, votes, known, self._signer)

@@ -193,7 +193,7 @@ class Coordinator:
         head = self._context.head
         unreported = [peer for peer in self._directory.candidates() if peer not in live]
         reachable = [peer for peer in unreported if not self._messenger.failing(peer)]
-        invited = [*chosen, *reachable][: self._manifest.round.max_group - 1]
+        invited = [*chosen, *reachable][: self._manifest.round.max_group - 1]  # We take a seat ourselves.
         fragment = self._layout.due(head.outer_step) if leases else self._context.fragment
         calling = Calling(
             nonce=self._transport.nonce(),
@@ -322,7 +322,8 @@ class Coordinator:
         if invite.leases:
             return began + waits.LEASE_CALL(self._silence)
         # A peer answers only after its current sequence, which can outlast the failure timeout. Allow two inner steps.
-        deadline = began + min(self._silence + 2 * slowest_step, waits.LONGEST_CALL(self._silence))
+        answer_seconds = self._silence + 2 * slowest_step
+        deadline = began + min(answer_seconds, waits.LONGEST_CALL(self._silence))
         # Freezing a large model can use up that time, here and at the invited peers, so allow some after our freeze.
         return max(deadline, frozen_at + waits.REPEAT(self._silence))
 

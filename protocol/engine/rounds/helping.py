@@ -141,15 +141,16 @@ class Helping:
         context = self._context
         roster = sealed.seal
         coordinator = PeerId(roster.coordinator)
-        if self._answered.get(coordinator) != roster.nonce or all(
-            helper.peer != context.me for helper in roster.helpers
-        ):
+        has_offered = self._answered.get(coordinator) == roster.nonce
+        is_listed = any(helper.peer == context.me for helper in roster.helpers)
+        if not (has_offered and is_listed):
             return
         roster_id = hash_of(roster)
         if not context.signer.verify(coordinator, roster_signing_bytes(roster_id), sealed.signature):
             raise PeerMisbehaved("a roster whose signature does not verify")
         del self._answered[coordinator]
         check_roster(roster, self._manifest, context.layout)
+        # Each partition takes a stream from every member, so a reducer may have only one.
         if len({partition.reducer for partition in roster.parts}) < len(roster.parts):
             raise PeerMisbehaved("a roster that gives one reducer several parts")
         if self._can_take_another_round():

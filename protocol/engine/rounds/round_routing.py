@@ -183,7 +183,9 @@ class RoundRouting:
     def _check_hello(self, peer: PeerId, hello: Hello, roster_id: bytes) -> None:
         """Raise :class:`PeerMisbehaved` unless both peers are in the roster and its coordinator signed it."""
         roster = hello.seal
-        if all(member.peer != peer for member in roster.members) or self._me not in roster.peers:
+        # Only members contribute, whereas this peer may also reduce as a helper.
+        is_from_member = any(member.peer == peer for member in roster.members)
+        if not is_from_member or self._me not in roster.peers:
             raise PeerMisbehaved("a reduce stream for a roster that does not list both peers")
         if self._round_of(roster_id) is not None:
             return

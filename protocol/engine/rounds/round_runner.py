@@ -336,6 +336,7 @@ class RoundRunner(RoundRouting):
             if entering is not None:
                 self._island_control.run_ahead(entering.ahead and not entering.grounded)
             self._penalise_faults(current, is_hindered=is_hindered)
+            # A round in doubt keeps its chunks and frozen weights, because others may have committed it.
             if self._flights.limbo_of(current.roster_id) is None:
                 current.release()
             self._on_landed()

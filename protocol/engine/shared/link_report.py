@@ -150,7 +150,8 @@ class LinkReport:
 
         # What the newest round has asked of the links
         rounds_seen = self._seen[-1].number - self._seen[0].number
-        period = (self._seen[-1].at - self._seen[0].at) / rounds_seen if rounds_seen > 0 else 0.0
+        seconds_seen = self._seen[-1].at - self._seen[0].at
+        period = seconds_seen / rounds_seen if rounds_seen > 0 else 0.0
         wire = self._manifest.layout.wire(roster.fragment, roster.rank)
         load = Load.of(wire, self._manifest.codec.format, roster.members)
         links = links_of(roster.members)
@@ -175,17 +176,22 @@ class LinkReport:
             needed_download = min(needed_download, known_limit)
 
         download = self._fetch_rate or self._rates.download
+        if is_choked:
+            # Downloads wait for their requests, so their rate says nothing about the downlink.
+            download = 0.0
+            needed_download = 0.0
+        awaited_rates = {member: min(links[member]) for member in awaited}
         self._events(
             "link",
             share=share,
             slow=self._is_slow,
             upload=self._rates.upload,
-            download=0.0 if is_choked else download,
+            download=download,
             needed_upload=acceptable(HEADROOM * needed_upload),
-            needed_download=0.0 if is_choked else acceptable(needed_download),
+            needed_download=acceptable(needed_download),
             behind=is_behind,
             relayed=routes.relay.share if routes.relay.peer else None,
-            pacer=_pacer(roster, {member: min(links[member]) for member in awaited}, transfer_seconds, period),
+            pacer=_pacer(roster, awaited_rates, transfer_seconds, period),
         )
 
     def _rate_to_keep_up(self, load: Load, period: float, transfer_seconds: float) -> float:
@@ -206,7 +212,10 @@ class LinkReport:
         """Return whether our uplink is too slow even for control messages (:data:`CHOKED`)."""
         # Requests and votes, which carry the roster, must go up before averages come down.
         control_bytes = size_of(roster) * (len(roster.parts) + len(roster.members))
-        return self._is_slow and 0 < self._rates.upload < keep_up_rate * control_bytes / load.average * CHOKED
+        if not (self._is_slow and self._rates.upload > 0):
+            return False
+        control_rate = keep_up_rate * control_bytes / load.average  # It sends them in the time that the averages have.
+        return self._rates.upload < control_rate * CHOKED
 
     def _advised_download(self, in_rounds: float, load: Load, period: float) -> float:
         """Return the download rate to advise, given the one that a member needs. 0 means that it is unknown."""

@@ -287,7 +287,8 @@ class PastRosters:
         self._budget_share = share_of(me, everyone, delivered)
         # To return to the budget, rounds by steps scale the batch. Rounds by tokens scale `schedule` instead.
         stretch = self.stretch() if self._rules.by == "steps" else 1.0
-        wanted = max(self.share * stretch * self._manifest.batch, self._smallest_batch(speeds))
+        by_speed = self.share * stretch * self._manifest.batch
+        wanted = max(by_speed, self._smallest_batch(speeds))
         self.batch = min(wanted, GROWTH * self.batch)
         island.set_batch(self.batch)
 
@@ -300,7 +301,8 @@ class PastRosters:
         if not (own and self._manifest.is_elastic):
             return 1.0
         usual = median_high(speed for speed in speeds.values() if speed)
-        return min(max(own / usual, 1.0), self._manifest.batch)
+        relative_speed = own / usual  # A node that is three times as fast as the median one takes 3 units.
+        return min(max(relative_speed, 1.0), self._manifest.batch)
 
     def _note_work(self, body: Body) -> None:
         """Record what each member's work has counted for in a commit that averaged."""

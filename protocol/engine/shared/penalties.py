@@ -69,7 +69,7 @@ class Penalties:
         """
         last = self.imposed.get((peer, role))
         repeats = 0 if last is None else last.repeats + 1
-        rounds = min(FIRST_PENALTY * 2**repeats, 2**MAX_BAN)
+        rounds = min(FIRST_PENALTY * 2**repeats, 2**MAX_BAN)  # 4, 8, 16, 32 and then 64
         round_seconds = max(self._round_seconds(), 2 * wasted)
         self.imposed[peer, role] = Penalty(repeats, self._now() + rounds * round_seconds, reason)
 

@@ -70,9 +70,8 @@ class IslandControl:
         """The seconds that the last freeze or snapshot took."""
         self.encoded: Encoded | None = None
         """The contribution that an on-device encoder made for the round, or None if there is none."""
-        self.lossy = (
-            context.island is not None and not context.codec.lossless and context.manifest.codec.error_feedback > 0
-        )
+        has_error_feedback = not context.codec.lossless and context.manifest.codec.error_feedback > 0
+        self.lossy = context.island is not None and has_error_feedback
         """Whether there is an error-feedback residual, here or on the island."""
         self._life = context.island.life if context.island is not None else 0
         """The incarnation of the island that ``accounts`` refers to."""
@@ -296,7 +295,8 @@ class IslandControl:
         kept_steps = max(round(length * self._share(steps, fragment)), 1)
         if kept_steps >= steps:
             return tokens, steps
-        return max(tokens * kept_steps // steps, 1), kept_steps
+        kept_tokens = max(tokens * kept_steps // steps, 1)
+        return kept_tokens, kept_steps
 
     def _share(self, steps: int, fragment: int) -> float:
         """Return the share to which the pseudo-gradient of ``steps`` stale steps must be scaled down."""

@@ -134,6 +134,8 @@ class IslandUpdate:
         """Return :attr:`Way.is_spent`."""
         if self._context.manifest.round.pace != "majority" or stake.frozen is None or stake.me is None:
             return False
+        # If the rest of a contribution carried over, this peer would always look ready, make rounds by tokens early,
+        # and outweigh the others in its chunks. A slow member's work would pile up even if none of it has arrived.
         is_slow_contributor = stake.me in body.seal.slow and body.seal.members[stake.me].weight > 0
         return averaged_share > 0 or is_slow_contributor
 
@@ -333,7 +335,9 @@ class IslandUpdate:
     def _overwritten_tokens(self, body: Body, at_freeze: Snapshot, now: Snapshot, averaged_share: float) -> int:
         """Return the tokens since the freeze that the overwrite rule drops, counted by their share of the model."""
         fragment_share = self._layout.fragment(body.fragment).parameters / self._layout.parameters
-        return round(max(now.tokens - at_freeze.tokens, 0) * (averaged_share * fragment_share))
+        overwritten_share = averaged_share * fragment_share
+        tokens_since_freeze = max(now.tokens - at_freeze.tokens, 0)
+        return round(tokens_since_freeze * overwritten_share)
 
 
 def _moved_along(theta: Floats, before: Floats, now: Floats) -> None:

@@ -113,8 +113,9 @@ class LatePeers:
         # The wait counts from the last outer step. A later lease-only commit takes no time to fetch, so it only
         # ensures a brief wait.
         last_outer_step_at = now - context.elapsed()
-        ends = max(last_outer_step_at + self._longest_wait(), context.base_since + waits.SLOW_ANSWER(self._silence))
-        return not self._reached(ends)
+        full_wait_ends = last_outer_step_at + self._longest_wait()
+        brief_wait_ends = context.base_since + waits.SLOW_ANSWER(self._silence)
+        return not self._reached(max(full_wait_ends, brief_wait_ends))
 
     def _is_silent(self, peer: PeerId) -> bool:
         return self._messenger.silent_for(peer, float("-inf")) > self._silence

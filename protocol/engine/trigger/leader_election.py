@@ -213,7 +213,10 @@ class LeaderElection:
         It cannot call a round with us, even if its own messages arrive.
         """
         since = self._unanswered_since.get(peer)
-        return since is not None and self._transport.now() > max(since, self._messenger.epoch) + self._silence
+        if since is None:
+            return False
+        since = max(since, self._messenger.epoch)  # Silence proves nothing while our own process has stalled.
+        return self._transport.now() > since + self._silence
 
     def lags(self, peer: PeerId) -> bool:
         """Return whether a candidate is probably still catching up with our head, so that we do not await its call."""

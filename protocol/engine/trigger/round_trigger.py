@@ -378,7 +378,9 @@ class RoundTrigger:
         # The pause doubles after each failure, because peers with different views may otherwise keep inviting at the
         # same time. The random part breaks ties between two peers that yield to each other.
         backoff = self._silence * 2 ** min(self._failed_calls, 5)
-        self.rests_until = now + backoff * (0.1 + 0.1 * self._transport.random.random())
+        # With a failure timeout of 5 s, the first pause lasts 0.5 to 1 s, and the longest 16 to 32 s.
+        random_share = 0.1 + 0.1 * self._transport.random.random()
+        self.rests_until = now + backoff * random_share
         self._failed_calls += 1
         self._is_call_unsealed = True
 
@@ -425,7 +427,8 @@ class RoundTrigger:
     def called_for(self, peer: PeerId, now: float) -> None:
         """Record that a peer was invited just to get a lease. Its pauses last 2, 4, 8 … failure timeouts."""
         self._lease_calls[peer] += 1
-        self._lease_pauses[peer] = now + self._silence * 2 ** min(self._lease_calls[peer], MAX_DOUBLINGS)
+        doublings = min(self._lease_calls[peer], MAX_DOUBLINGS)
+        self._lease_pauses[peer] = now + self._silence * 2**doublings
 
     def contributed(self, peer: PeerId) -> None:
         """End a peer's pauses, because it has contributed to a commit."""

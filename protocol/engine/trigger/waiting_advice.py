@@ -39,7 +39,7 @@ class WaitingAdvice:
         elif self._below_quorum_since is None:
             self._below_quorum_since = now
         elif now - self._below_quorum_since > waits.ADVICE(self._silence):
-            self._below_quorum_since = math.inf
+            self._below_quorum_since = math.inf  # It warns again only after the quorum has returned.
             shortage = below_quorum(present, quorum)
             message = f"nothing is committed, because only {shortage}; start more nodes, or {quorum_remedy(present)}"
             self._events("warning", message=message)

@@ -85,13 +85,16 @@ def has_passed(body: Body, every: int, manifest: Manifest) -> bool:
         before = body.outer_step - 1
     else:
         before = body.outer_step
+    # With every = 10, a commit from outer step 9 to 12 has passed one, and a commit from 10 to 12 has not.
     return body.outer_step // every > before // every
 
 
 def steps_per_round(body: Body, manifest: Manifest) -> float:
     """Return the median member's steps in a round with the planned tokens, judging by a commit that averaged."""
     median_steps = median_high([member.steps for member in contributors_of(body)] or [0])
-    return median_steps * manifest.round.every / manifest.round.fragments / max(sum(credited(body, manifest)), 1)
+    counted_tokens = max(sum(credited(body, manifest)), 1)
+    # If 30 steps have brought 1.5 times the planned tokens, a planned round takes 20.
+    return median_steps * manifest.round.every / manifest.round.fragments / counted_tokens
 
 
 def stretch_of(outer_step: int, tokens: float, manifest: Manifest, usual_steps: float = 0.0) -> float:
@@ -138,4 +141,5 @@ def _planned_step(tokens: Fraction | int, manifest: Manifest) -> Fraction:
     """Return the outer step at which the plan has trained ``tokens``. A phase counts from its own start."""
     start = manifest.start
     rules = manifest.round
-    return start.head.outer_step + (tokens - start.tokens) * rules.fragments / Fraction(rules.every)
+    rounds = (tokens - start.tokens) / Fraction(rules.every)
+    return start.head.outer_step + rounds * rules.fragments  # A round takes an outer step for each fragment.

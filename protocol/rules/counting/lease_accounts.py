@@ -45,10 +45,11 @@ class LeaseAccounts:
 
         # Each commit forgives what a planned node uses meanwhile, so that lost leases can never stop a peer.
         forgiven = max(rules.first_lease // (2 * rules.fragments), 1)
-        self._balances = {
-            account.tag: _Balance(max(account.held - forgiven, 0), min(account.absent + 1, ABSENCE))
-            for account in before
-        }
+        self._balances: dict[bytes, _Balance] = {}
+        for account in before:
+            held = max(account.held - forgiven, 0)
+            absent = min(account.absent + 1, ABSENCE)
+            self._balances[account.tag] = _Balance(held, absent)
         for tag, units in zip(self._tags, _units_trained(body, manifest), strict=True):
             balance = self._balances.setdefault(tag, _Balance())
             # The extra quarter lets a fast peer refill its reserve after a crash has cost it a large lease.

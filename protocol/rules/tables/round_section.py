@@ -19,7 +19,9 @@ from .values import MAX_SAFE_INTEGER, SECONDS, Count, Section
 
 def rounds_in_flight(overlap: int, fragments: int, inner_steps: int) -> int:
     """Return how many rounds may be in flight at once, each for another fragment: those that start in the overlap."""
-    return max(-(-overlap * fragments // inner_steps), 1)  # The quotient is rounded up.
+    # With 4 fragments and 100 inner steps, a round starts every 25 steps. An overlap of 30 steps then allows 2.
+    rounded_up = (overlap * fragments + inner_steps - 1) // inner_steps
+    return max(rounded_up, 1)
 
 
 class RoundSection(Section):
