@@ -234,7 +234,8 @@ class Voter:
         state = self._state
         seconds = state.averages.whole_since - state.started
         for partition in state.roster.parts:
-            if partition.reducer == state.me and partition.count * len(state.members) > 2 * len(state.averages.chunks):
+            is_large = partition.count * len(state.members) > 2 * len(state.averages.chunks)
+            if partition.reducer == state.me and is_large:
                 # A reducer of more than two equal shares has all averages long before it has sent them.
                 return max(seconds, state.times.ideal)
         return seconds

@@ -298,8 +298,9 @@ class Coordinator:
                 # Invite the busy peers again, in case their other coordinator has released them.
                 repeat_at = now() + waits.QUICK_POLL(self._silence)
                 self._messenger.post_all(list(calling.busy), invite)
+            until_next_look = min(repeat_at, until) - now()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(max(min(repeat_at, until) - now(), waits.INSTANT(self._silence))):
+                async with asyncio.timeout(max(until_next_look, waits.INSTANT(self._silence))):
                     await calling.changed.wait()
         self._blame_unanswered(calling, heard_after=(began + deadline) / 2)
 

@@ -106,7 +106,7 @@ class RoundMember:
         if self._head_tracker.owes():
             return  # We must first regain a lost state. Stay silent, or the coordinator would count us as present.
         if (peer, invite.call) in self._entered:
-            return
+            return  # A peer signs once per roster, so it enters each call only once.
         self._context.penalties.settle(peer, Role.CANDIDATE)
         is_training = self._island.progress().leased > 0
         # Refuse a call out of turn even if it only grants leases, because its commit would cancel the rightful call.

@@ -253,6 +253,7 @@ class LeaderElection:
         """Return whether a recent coordinator invites us although a candidate ahead of it is alive and at our head."""
         if self._context.manifest.round.contributors == 1:
             return False  # Turns protect the honest majority, but members of such a run cannot outvote a liar anyway.
+        # A peer that always called first would choose the members of every round, so only recent leaders must wait.
         led_at = self._led_at_height.get(caller)
         if led_at is None or self._context.head.height - led_at >= LED_RECENTLY:
             return False
@@ -460,6 +461,7 @@ class LeaderElection:
         missed = self._last_roster.keys() - {self._me, *calling.entered, *calling.busy, *calling.refused}
         hidden_missed = sum(not self._last_roster[peer] for peer in missed)
         hidden_entered = len(calling.entered) - len(open_ports)
+        # The relay may have failed, and a reachable coordinator needs none.
         return hidden_missed > hidden_entered and 3 * hidden_missed >= len(self._last_roster)
 
     def _deadline_with_work(self, roster: Roster) -> float:
