@@ -122,13 +122,21 @@ class Report:
             for peer, tokens in self.contributors.most_common()
         ]
         return {
-            "ok": not self.problems, "complete": self.is_complete, "head": head and _head(head),
+            "ok": not self.problems,
+            "complete": self.is_complete,
+            "head": head and _head(head),
             "anchor": checked and _head(checked.anchor.head) | {"held": checked.is_held},
             "later_head": later and _head(later.head) | {"peer": later.peer, "confirmed": later.is_confirmed},
-            "tokens": self.tokens, "signed": self.signed, "unsigned": self.unsigned, "missing": self.missing,
-            "replayed": self.replayed, "digest": self.digest, "checkpoints": self.checkpoints,
-            "contributors": contributors, "problems": [asdict(problem) for problem in self.problems],
-        }  # fmt: skip
+            "tokens": self.tokens,
+            "signed": self.signed,
+            "unsigned": self.unsigned,
+            "missing": self.missing,
+            "replayed": self.replayed,
+            "digest": self.digest,
+            "checkpoints": self.checkpoints,
+            "contributors": contributors,
+            "problems": [asdict(problem) for problem in self.problems],
+        }
 
 
 def _head(head: Head) -> dict[str, Any]:
@@ -157,7 +165,7 @@ class Source(Protocol):
         """Check the stored files against their own hashes, including those that the replay will not read."""
 
 
-class _Link(NamedTuple):
+class _ValidCommit(NamedTuple):
     """What the replay needs to know about a valid commit."""
 
     key: Key
@@ -186,10 +194,15 @@ class Verifier:
     """
 
     def __init__(
-        self, manifest: Manifest, signer: Signer, source: Source, *,
-        initial: Callable[[], GlobalState | None] = lambda: None, offload: Callable[..., Awaitable[Any]] = inline,
+        self,
+        manifest: Manifest,
+        signer: Signer,
+        source: Source,
+        *,
+        initial: Callable[[], GlobalState | None] = lambda: None,
+        offload: Callable[..., Awaitable[Any]] = inline,
         on_progress: OnProgress = lambda phase, done, total: None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._manifest = manifest
         self._layout = manifest.layout
         self._signer = signer
@@ -198,7 +211,7 @@ class Verifier:
         self._offload = offload
         self._on_progress = on_progress
         self._report = Report()
-        self._links: list[_Link] = []
+        self._links: list[_ValidCommit] = []
         """The valid commits, newest first."""
         self._child: Body | None = None
         """The last commit that was checked, if it is valid."""
@@ -318,7 +331,7 @@ class Verifier:
             if body.chunks:
                 report.first_steps[box] = before.head.outer_step
         report.influence.add(body, before.head.outer_step, manifest)
-        self._links.append(_Link(stored.key, commit_id, body.parent, body.state))
+        self._links.append(_ValidCommit(stored.key, commit_id, body.parent, body.state))
         self._child = body
         return body
 
@@ -359,7 +372,7 @@ class Verifier:
                 await self._state_at(self._links[0].key, digest, is_needed=False)
         self._on_progress("replay", len(self._links), len(self._links))
 
-    async def _body(self, link: _Link) -> Body | None:
+    async def _body(self, link: _ValidCommit) -> Body | None:
         """Read a verified commit again. Returns None if a running peer has pruned it meanwhile."""
         for stored in await self._source.commits(link.key, 1):
             if stored.key == link.key and stored.data and hash_of(body := stored.commit().body) == link.id:
@@ -395,7 +408,7 @@ class Verifier:
         self._report.checkpoints.append(key.height)
         return state
 
-    async def _apply(self, replica: Replica, link: _Link, body: Body) -> bool:
+    async def _apply(self, replica: Replica, link: _ValidCommit, body: Body) -> bool:
         """Apply one commit, and return False if its averages are missing or invalid."""
         chunks = await self._source.averages(link.key, body) if body.chunks else []
         if chunks is None:

@@ -14,7 +14,7 @@ from itertools import accumulate, chain
 from typing import Literal
 
 from .layout import ChunkLayout, FragmentedLayout
-from .lowrank import LowRankLayout, Piece, cut
+from .lowrank import LowRankLayout, MatrixPiece, cut
 
 Packing = Literal["balanced", "strided"]
 Layers = Sequence[Sequence[int]]
@@ -60,9 +60,17 @@ EXACT_DIVISOR = 4
 
 
 def make_layout(
-    parameters: int, chunk: int, layers: Layers, fragments: int, packing: Packing, columns: Sequence[int] = (),
-    rank: int = 0, *, exact: int = 0, buffers: int = 0,
-) -> ChunkLayout:  # fmt: skip
+    parameters: int,
+    chunk: int,
+    layers: Layers,
+    fragments: int,
+    packing: Packing,
+    columns: Sequence[int] = (),
+    rank: int = 0,
+    *,
+    exact: int = 0,
+    buffers: int = 0,
+) -> ChunkLayout:
     """Return the layout that cuts a model into chunks and fragments.
 
     Each run of adjacent tensors of the same fragment is cut every ``chunk`` elements, and its last chunk may be
@@ -97,9 +105,15 @@ def make_layout(
 
 @lru_cache(maxsize=64)
 def _listed_layout(
-    parameters: int, chunk: int, layers: Layers, fragments: int, packing: Packing, columns: Sequence[int], rank: int,
+    parameters: int,
+    chunk: int,
+    layers: Layers,
+    fragments: int,
+    packing: Packing,
+    columns: Sequence[int],
+    rank: int,
     borders: tuple[int, int],
-) -> ChunkLayout:  # fmt: skip
+) -> ChunkLayout:
     """Return a layout that lists its chunks. All phases of a run share it, as it takes 0.3 MB for 1B parameters.
 
     No chunk crosses one of the ``borders``, and the exact chunks begin at the first.
@@ -112,7 +126,7 @@ def _listed_layout(
     if not set(borders) <= set(accumulate(sizes, initial=0)):
         raise ValueError("state.exact and state.buffers must consist of whole tensors of state.layers")
     spans: list[tuple[int, int]] = []
-    pieces: list[tuple[Piece, ...]] = []
+    pieces: list[tuple[MatrixPiece, ...]] = []
     members: list[list[int]] = [[] for _ in range(fragments)]
     chosen = pack(layers, fragments, packing)
     at = tensor = 0
@@ -127,9 +141,9 @@ def _listed_layout(
         if rank:
             for inside in cut(sizes[first:tensor], columns[first:tensor], most):
                 number, start = sum(map(len, pieces)), at
-                found: list[Piece] = []
+                found: list[MatrixPiece] = []
                 for size, width in inside:
-                    found.append(Piece(at - start, size // width, width, number + len(found)))
+                    found.append(MatrixPiece(at - start, size // width, width, number + len(found)))
                     at += size
                 pieces.append(tuple(found))
                 members[fragment].append(len(spans))

@@ -520,6 +520,8 @@ RENAMED: dict[str, dict[str, str]] = {
         "Run": "bootstrap.options:Run",
     },
     "node.runtime.session": {"open_session": "_old_attributes:open_session"},
+    "node.islands.ranks.link": {"Link": "RankConnection"},
+    "node.islands.trainer.channel": {"Piece": "ReadResult", "Commit": "ApplyCommit"},
     "node.islands.trainer.supervisor": {"IN_VAIN": "SKIPS_BEFORE_WARNING"},
     "node.islands.trainer.watchdog": {
         "LOOK": "CHECK_INTERVAL",
@@ -543,9 +545,12 @@ RENAMED: dict[str, dict[str, str]] = {
         "chunked_cross_entropy": "node.models.loss:chunked_cross_entropy",
     },
     "node.planning.prediction": {"MUON_OPERATIONS": "protocol.rules.inner_optimizers:MUON.operations"},
+    "node.training.sharding": {"Piece": "ShardRange"},
+    "protocol.archive.packs": {"Link": "ChainPlace"},
     "protocol.averaging.contribution": {"Witness": "AuditHook"},
     "protocol.averaging.roster_builder": {"make_seal": "make_roster"},
     "protocol.base.errors": {"RoundVoid": "RoundAborted"},
+    "protocol.diloco.lowrank": {"Piece": "MatrixPiece"},
     "protocol.engine.commits.apply_commit": {"Applying": "CommitApplier"},
     "protocol.engine.trigger.call_state": {"Engagement": "CallState"},
     "protocol.engine.catch_up": {"CatchingUp": "CatchUp"},
@@ -582,6 +587,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "protocol.engine.heads.split_watch": {"TIMEOUTS": "protocol.base.waits:STOPPED_CHAIN.times"},
     "protocol.membership.admission": {"MORE_GUESTS": "protocol.membership.ticket_guests:MORE_GUESTS"},
     "protocol.membership.backoff": {"PutOff": "Backoff"},
+    "protocol.pipeline.link": {"Link": "LaneStream"},
     "protocol.rules.commits": {"check_seal": "check_roster"},
     "protocol.rules.offenders": {"idle_of": "free_riders_in"},
     "protocol.rules.round_slots": {"place": "slot_after", "place_of": "slot_of"},
@@ -590,8 +596,12 @@ RENAMED: dict[str, dict[str, str]] = {
         "counted_of": "merged_shares_of",
         "token_speed": "protocol.rules.counting.work:token_multiple",
     },
+    "protocol.sim.links": {"Link": "OneWayPath", "Piece": "ByteRun"},
     "protocol.sync.anchor_gossip": {"Guide": "AnchorTracker"},
+    "protocol.sync.download": {"Piece": "DownloadItem"},
+    "protocol.sync.file_list": {"Piece": "FilePiece"},
     "protocol.sync.server": {"Donor": "StateServer"},
+    "protocol.watch.links": {"Link": "LinkStatus"},
     "protocol.wire.control_messages": {
         "Call": "Invite",
         "Enter": "Join",
@@ -631,10 +641,26 @@ CLASSES = {
     "protocol.averaging.in_flight": "Flight",
     "protocol.averaging.round": "Round",
     "protocol.averaging.round_state": "RoundState",
+    "protocol.engine.catch_up": "CatchUp",
+    "protocol.engine.commits.apply_commit": "CommitApplier",
+    "protocol.engine.commits.commit_inbox": "CommitInbox",
+    "protocol.engine.commits.recent_commits": "RecentCommits",
+    "protocol.engine.heads.head_tracker": "HeadTracker",
+    "protocol.engine.matchmaking.coordinator": "Coordinator",
+    "protocol.engine.matchmaking.member": "RoundMember",
+    "protocol.engine.rounds.round_runner": "RoundRunner",
+    "protocol.engine.state.restore_state": "StateRestorer",
+    "protocol.engine.state.save_checkpoint": "CheckpointSaver",
+    "protocol.engine.state.save_progress": "ProgressSaver",
+    "protocol.engine.training.island_control": "IslandControl",
+    "protocol.engine.training.island_update": "IslandUpdate",
+    "protocol.engine.trigger.call_state": "CallState",
     "protocol.engine.trigger.leader_election": "LeaderElection",
+    "protocol.engine.trigger.peer_progress": "PeerProgress",
+    "protocol.engine.trigger.progress_reporter": "ProgressReporter",
     "protocol.engine.trigger.round_trigger": "RoundTrigger",
 }
-"""For a current module, the classes that get attributes from :mod:`._old_attributes`, separated by spaces."""
+"""For a current module, the classes that get old names from :mod:`._old_attributes`, separated by spaces."""
 
 
 class _AliasImporter:
@@ -717,12 +743,12 @@ class _RenamedLoader(SourceFileLoader):
 def _add_old_attributes(kind: type) -> None:
     from . import _old_attributes
 
-    old = vars(getattr(_old_attributes, kind.__name__))
-    for name, attribute in old.items():
+    old = getattr(_old_attributes, kind.__name__)
+    for name, attribute in vars(old).items():
         if not name.startswith("_"):
             setattr(kind, name, attribute)
-    if "_renamed_field" in old:
-        _old_attributes.accept_keyword(kind, *old["_renamed_field"])
+    if hasattr(old, "_old_keywords"):
+        _old_attributes.accept_keyword(kind, old._old_keywords)
 
 
 def install() -> None:

@@ -234,7 +234,8 @@ class Voter:
         state = self._state
         seconds = state.averages.whole_since - state.started
         for partition in state.roster.parts:
-            if partition.reducer == state.me and partition.count * len(state.members) > 2 * len(state.averages.chunks):
+            is_large = partition.count * len(state.members) > 2 * len(state.averages.chunks)
+            if partition.reducer == state.me and is_large:
                 # A reducer of more than two equal shares has all averages long before it has sent them.
                 return max(seconds, state.times.ideal)
         return seconds
@@ -349,6 +350,7 @@ class Voter:
         for index, (received, entry) in enumerate(zip(self._state.averages.chunks, body.chunks, strict=True)):
             if received is None or received == entry.hash:
                 continue
+            # A reassigned chunk may exist in two versions. Of any other, the proposer or the reducer is lying.
             is_reassigned = any(index in chunks_of(part) for part in self._state.reassigned)
             if not is_reassigned:
                 return index

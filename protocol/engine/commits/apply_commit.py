@@ -55,44 +55,44 @@ class CommitApplier:
     """Applies commits, whether or not this peer was a member of their round.
 
     Args:
-        arrived: Awaited after the head has changed.
+        on_new_head: Awaited after the head has changed.
     """
 
     def __init__(
         self,
-        core: Context,
-        training: IslandControl,
-        handing: IslandUpdate,
-        saving: CheckpointSaver,
-        keeping: ProgressSaver,
-        succession: LeaderElection,
-        timing: RoundTrigger,
-        incoming: CommitInbox,
-        restoring: StateRestorer,
-        ends: RecentCommits,
+        context: Context,
+        island_control: IslandControl,
+        island_update: IslandUpdate,
+        checkpoint_saver: CheckpointSaver,
+        progress_saver: ProgressSaver,
+        election: LeaderElection,
+        trigger: RoundTrigger,
+        inbox: CommitInbox,
+        restorer: StateRestorer,
+        recent_commits: RecentCommits,
         *,
-        arrived: Callable[[], Awaitable[None]],
+        on_new_head: Callable[[], Awaitable[None]],
     ) -> None:
-        self._context = core
-        self._island_control = training
-        self._island_update = handing
-        self._checkpoint_saver = saving
-        self._progress_saver = keeping
-        self._election = succession
-        self._trigger = timing
-        self._inbox = incoming
-        self._restorer = restoring
-        self._recent_commits = ends
-        self._on_new_head = arrived
-        self._transport = core.transport
-        self._me = core.me
-        self._manifest = core.manifest
-        self._layout = core.layout
-        self._island = core.island
-        self._directory = core.directory
-        self._flights = core.flights
-        self._events = core.events
-        self._refuse = core.refuse
+        self._context = context
+        self._island_control = island_control
+        self._island_update = island_update
+        self._checkpoint_saver = checkpoint_saver
+        self._progress_saver = progress_saver
+        self._election = election
+        self._trigger = trigger
+        self._inbox = inbox
+        self._restorer = restorer
+        self._recent_commits = recent_commits
+        self._on_new_head = on_new_head
+        self._transport = context.transport
+        self._me = context.me
+        self._manifest = context.manifest
+        self._layout = context.layout
+        self._island = context.island
+        self._directory = context.directory
+        self._flights = context.flights
+        self._events = context.events
+        self._refuse = context.refuse
         self.contributed = 0
         """This peer's tokens that commits have averaged since the process started."""
 
@@ -317,7 +317,9 @@ class CommitApplier:
         groups = (len(self._directory.known) + 1) / self._manifest.round.max_group
         crowding = min(max(groups, 1.0), CROWD)
         delays = self._donors(body.seal, ideal_seconds)
-        timeout = waits.FETCH(self._context.silence) + 4 * crowding * ideal_seconds + max(delays.values(), default=0)
+        for_transfer = 4 * crowding * ideal_seconds
+        until_last_is_asked = max(delays.values(), default=0)
+        timeout = waits.FETCH(self._context.silence) + for_transfer + until_last_is_asked
         async with asyncio.timeout(timeout):
             return await self._context.fetcher.chunks(body, list(delays), self._flights.recent, delays)
 

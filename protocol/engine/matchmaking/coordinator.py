@@ -54,35 +54,35 @@ class Coordinator:
 
     def __init__(
         self,
-        core: Context,
-        heads: HeadTracker,
-        succession: LeaderElection,
-        reports: PeerProgress,
-        timing: RoundTrigger,
-        training: IslandControl,
-        engagement: CallState,
-        incoming: CommitInbox,
-        rounds: RoundRunner,
-        catching_up: CatchUp,
+        context: Context,
+        head_tracker: HeadTracker,
+        election: LeaderElection,
+        peer_progress: PeerProgress,
+        trigger: RoundTrigger,
+        island_control: IslandControl,
+        call_state: CallState,
+        inbox: CommitInbox,
+        runner: RoundRunner,
+        catch_up: CatchUp,
     ) -> None:
-        self._context = core
-        self._head_tracker = heads
-        self._election = succession
-        self._peer_progress = reports
-        self._trigger = timing
-        self._island_control = training
-        self._call_state = engagement
-        self._inbox = incoming
-        self._runner = rounds
-        self._catch_up = catching_up
-        self._transport = core.transport
-        self._me = core.me
-        self._manifest = core.manifest
-        self._layout = core.layout
-        self._messenger = core.messenger
-        self._directory = core.directory
-        self._penalties = core.penalties
-        self._silence = core.silence
+        self._context = context
+        self._head_tracker = head_tracker
+        self._election = election
+        self._peer_progress = peer_progress
+        self._trigger = trigger
+        self._island_control = island_control
+        self._call_state = call_state
+        self._inbox = inbox
+        self._runner = runner
+        self._catch_up = catch_up
+        self._transport = context.transport
+        self._me = context.me
+        self._manifest = context.manifest
+        self._layout = context.layout
+        self._messenger = context.messenger
+        self._directory = context.directory
+        self._penalties = context.penalties
+        self._silence = context.silence
         self._awaited_head_check: asyncio.Task[None] | None = None
         """The last check of better heads that one of our matchmakings waited for."""
         self._undecided_call: Calling | None = None
@@ -193,7 +193,7 @@ class Coordinator:
         head = self._context.head
         unreported = [peer for peer in self._directory.candidates() if peer not in live]
         reachable = [peer for peer in unreported if not self._messenger.failing(peer)]
-        invited = [*chosen, *reachable][: self._manifest.round.max_group - 1]
+        invited = [*chosen, *reachable][: self._manifest.round.max_group - 1]  # We take a seat ourselves.
         fragment = self._layout.due(head.outer_step) if leases else self._context.fragment
         calling = Calling(
             nonce=self._transport.nonce(),
@@ -298,8 +298,9 @@ class Coordinator:
                 # Invite the busy peers again, in case their other coordinator has released them.
                 repeat_at = now() + waits.QUICK_POLL(self._silence)
                 self._messenger.post_all(list(calling.busy), invite)
+            until_next_look = min(repeat_at, until) - now()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(max(min(repeat_at, until) - now(), waits.INSTANT(self._silence))):
+                async with asyncio.timeout(max(until_next_look, waits.INSTANT(self._silence))):
                     await calling.changed.wait()
         self._blame_unanswered(calling, heard_after=(began + deadline) / 2)
 
@@ -322,7 +323,8 @@ class Coordinator:
         if invite.leases:
             return began + waits.LEASE_CALL(self._silence)
         # A peer answers only after its current sequence, which can outlast the failure timeout. Allow two inner steps.
-        deadline = began + min(self._silence + 2 * slowest_step, waits.LONGEST_CALL(self._silence))
+        answer_seconds = self._silence + 2 * slowest_step
+        deadline = began + min(answer_seconds, waits.LONGEST_CALL(self._silence))
         # Freezing a large model can use up that time, here and at the invited peers, so allow some after our freeze.
         return max(deadline, frozen_at + waits.REPEAT(self._silence))
 

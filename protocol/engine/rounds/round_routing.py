@@ -33,11 +33,13 @@ class RoundRouting:
 
     helping: Helping
 
-    def __init__(self, context: Context, call_state: CallState, inbox: CommitInbox, recent: RecentCommits) -> None:
+    def __init__(
+        self, context: Context, call_state: CallState, inbox: CommitInbox, recent_commits: RecentCommits
+    ) -> None:
         self._context = context
         self._call_state = call_state
         self._inbox = inbox
-        self._recent_commits = recent
+        self._recent_commits = recent_commits
         self._transport = context.transport
         self._me = context.me
         self._signer = context.signer
@@ -181,7 +183,9 @@ class RoundRouting:
     def _check_hello(self, peer: PeerId, hello: Hello, roster_id: bytes) -> None:
         """Raise :class:`PeerMisbehaved` unless both peers are in the roster and its coordinator signed it."""
         roster = hello.seal
-        if all(member.peer != peer for member in roster.members) or self._me not in roster.peers:
+        # Only members contribute, whereas this peer may also reduce as a helper.
+        is_from_member = any(member.peer == peer for member in roster.members)
+        if not is_from_member or self._me not in roster.peers:
             raise PeerMisbehaved("a reduce stream for a roster that does not list both peers")
         if self._round_of(roster_id) is not None:
             return

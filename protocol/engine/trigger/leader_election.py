@@ -53,17 +53,17 @@ class _BusyClaim(NamedTuple):
 class LeaderElection:
     """Orders the candidates for coordinator, and notes who has failed in that role."""
 
-    def __init__(self, core: Context, heads: HeadTracker) -> None:
-        self._context = core
-        self._head_tracker = heads
-        self._transport = core.transport
-        self._me = core.me
-        self._messenger = core.messenger
-        self._directory = core.directory
-        self._flights = core.flights
-        self._silence = core.silence
-        self._penalties = core.penalties
-        self.rosters = core.rosters
+    def __init__(self, context: Context, head_tracker: HeadTracker) -> None:
+        self._context = context
+        self._head_tracker = head_tracker
+        self._transport = context.transport
+        self._me = context.me
+        self._messenger = context.messenger
+        self._directory = context.directory
+        self._flights = context.flights
+        self._silence = context.silence
+        self._penalties = context.penalties
+        self.rosters = context.rosters
         self.ready_since: float | None = None
         """The time since which this peer has reported that it is ready."""
         self._unanswered_since: dict[PeerId, float] = {}
@@ -80,7 +80,7 @@ class LeaderElection:
         """The peers that have answered our invitations on this base with ``Busy``."""
 
         # What the committed rosters have shown
-        self._links = RosterLinks(core)
+        self._links = RosterLinks(context)
         self._last_roster: dict[str, bool] = {}
         """The members of the last committed roster, and whether each is reachable."""
         self._last_deadline = 0.0
@@ -213,7 +213,10 @@ class LeaderElection:
         It cannot call a round with us, even if its own messages arrive.
         """
         since = self._unanswered_since.get(peer)
-        return since is not None and self._transport.now() > max(since, self._messenger.epoch) + self._silence
+        if since is None:
+            return False
+        since = max(since, self._messenger.epoch)  # Silence proves nothing while our own process has stalled.
+        return self._transport.now() > since + self._silence
 
     def lags(self, peer: PeerId) -> bool:
         """Return whether a candidate is probably still catching up with our head, so that we do not await its call."""
@@ -250,6 +253,7 @@ class LeaderElection:
         """Return whether a recent coordinator invites us although a candidate ahead of it is alive and at our head."""
         if self._context.manifest.round.contributors == 1:
             return False  # Turns protect the honest majority, but members of such a run cannot outvote a liar anyway.
+        # A peer that always called first would choose the members of every round, so only recent leaders must wait.
         led_at = self._led_at_height.get(caller)
         if led_at is None or self._context.head.height - led_at >= LED_RECENTLY:
             return False
@@ -457,6 +461,7 @@ class LeaderElection:
         missed = self._last_roster.keys() - {self._me, *calling.entered, *calling.busy, *calling.refused}
         hidden_missed = sum(not self._last_roster[peer] for peer in missed)
         hidden_entered = len(calling.entered) - len(open_ports)
+        # The relay may have failed, and a reachable coordinator needs none.
         return hidden_missed > hidden_entered and 3 * hidden_missed >= len(self._last_roster)
 
     def _deadline_with_work(self, roster: Roster) -> float:
