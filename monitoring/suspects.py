@@ -52,12 +52,6 @@ def describe_failures(record: TrackRecord) -> str:
     return f"failed {several(len(record.failed), 'audit')}: {'; '.join(map(str, record.failed))}"
 
 
-def _describe_share(record: ShortRecord) -> str:
-    since = f" since its last pass at outer step {record.checked_step:,}" if record.passed else ", and has passed none"
-    share = f"They have found about {record.share:.0%} of the work that it claims, and it is credited with that share"
-    return f"has kept failing its audits{since}. {share}"
-
-
 def suspects(
     lies: Iterable[LieRow],
     riders: Mapping[str, Riding],
@@ -105,7 +99,7 @@ def suspects(
         if record.is_named:
             found.append(row(peer, FAILED_AUDITS, describe_failures(record), record.checked_step))
         elif isinstance(record, ShortRecord):
-            found.append(row(peer, PARTIAL_WORK, _describe_share(record), record.checked_step))
+            found.append(row(peer, PARTIAL_WORK, record.describe(), record.checked_step))
     for peer, one in sorted(riders.items()):
         finding = f"sent {_IDLE.get(one.kind, 'no work')} in {one.idle_rounds} of its last {one.rounds} rounds"
         found.append(row(peer, "free rider", finding))

@@ -143,7 +143,7 @@ def describe_audits(audits: Audits, names: Mapping[str, str], now: float, *, is_
 def describe_seats(seats: Seats) -> str:
     """Return the sentences that tell a visitor how a stranger gets a seat, and whether the run is protected."""
     sentences = [
-        "Anybody can join. Newcomers enter a few at a time, and are trusted once an audit has confirmed their work.",
+        "Anybody can join. Newcomers enter a few at a time, and are trusted once audits have confirmed their work.",
         f"Trusted nodes: {seats.trusted}. Newcomers: {seats.newcomers}. Waiting: {seats.waiting}.",
     ]
     if not seats.is_protected:

@@ -7,6 +7,7 @@ from typing import Any
 
 from atoll.protocol.audit.book import AuditBook, auditor_of
 from atoll.protocol.audit.keeper import fetch_audits
+from atoll.protocol.audit.records import ShortRecord
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.transport import PeerId
 
@@ -40,6 +41,26 @@ def named_rows(book: AuditBook, phase: Phase, names: Mapping[str, str]) -> list[
         }
         for peer in named_peers(book, phase)
     ]
+
+
+def short_rows(book: AuditBook, phase: Phase, names: Mapping[str, str]) -> list[dict[str, Any]]:
+    """Return the members that keep failing without being flagged, as the field ``short`` of ``--json``."""
+    return [
+        {
+            "peer": peer,
+            "name": names.get(peer, ""),
+            "share": record.share,
+            "checked_step": record.checked_step,
+            "finding": record.describe(),
+        }
+        for peer, record in book.records(phase).items()
+        if isinstance(record, ShortRecord) and not record.is_named
+    ]
+
+
+def describe_short(rows: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return the result of :func:`short_rows` as lines of text."""
+    return ["  ".join(filter(None, (row["peer"], row["name"], row["finding"]))) for row in rows]
 
 
 def describe_named(rows: Sequence[Mapping[str, Any]]) -> list[str]:

@@ -159,23 +159,24 @@ def _describe_audit(event: dict[str, Any], of: Any) -> str | None:
     line += "failed an audit"
     if event.get("test") in CAUSES:
         line += f": {CAUSES[event['test']]}"
-    return f"{line}; a node is flagged only if it keeps failing"
+    return f"{line}; that counts only if it keeps failing"
 
 
 def _describe_audited(event: dict[str, Any]) -> str | None:
     failures = event.get("failures") or []
     if event.get("removed"):
         return None  # The node ends with an error that says it all.
-    advice = "Test a GPU with `atoll doctor`, and then ask the organiser to pardon this node"
     if failures:
+        advice = "Test a GPU with `atoll doctor`, and then ask the organiser to pardon this node"
         return (
             f"the run's auditor has flagged this node, because its work has failed {len(failures)} audits: "
             f"{'; '.join(map(str, failures))}. It trains on, but earns no further credit. {advice}"
         )
     if "share" in event:
         return (
-            f"the run's auditor finds only {_number(event, 'share', '.0%')} of this node's work in its updates, and "
-            f"its credit is lowered to that share. {advice}"
+            "the run's auditor keeps missing this node's work in its updates, so its credit is lowered to "
+            f"{_number(event, 'share', '.0%')} until it passes again. Test a GPU with `atoll doctor`, and undo any "
+            "overclocking"
         )
     return "this node has passed an audit: the run's auditor has found its samples in its updates"
 

@@ -17,7 +17,7 @@ from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.address import RunAddress
 
-from .audit_state import describe_named, fetch_book, named_peers, named_rows
+from .audit_state import describe_named, describe_short, fetch_book, named_rows, short_rows
 from .event_lines import describe_announcement
 from .run_client import PATIENCE, RunClient
 
@@ -39,7 +39,8 @@ async def read_bans(text: str, folder: Path, timeout: float, *, quiet: bool) -> 
         phase = (await client.phases(timeout)).newest
         book = await fetch_book(client, phase, address.peer_ids)
         names = {}
-        if phase.bans or (book is not None and named_peers(book, phase)):
+        records = {} if book is None else book.records(phase)
+        if phase.bans or any(record.has_lost_credit for record in records.values()):
             names = await fetch_names(client.transport, address.peer_ids, min(timeout, PATIENCE))
     finally:
         await client.close()
@@ -57,9 +58,11 @@ async def read_bans(text: str, folder: Path, timeout: float, *, quiet: bool) -> 
     # A server gives an empty book to those whom the run does not admit.
     is_closed = phase.manifest.access.admit != "open" and bool(auditor_of(phase))
     named = None
+    short = None
     if book is not None and not (is_closed and not book.all()):
         named = named_rows(book, phase, names)
-    return {"run_id": address.run_id.hex(), "bans": rows, "named": named}
+        short = short_rows(book, phase, names)
+    return {"run_id": address.run_id.hex(), "bans": rows, "named": named, "short": short}
 
 
 def describe_bans(fields: dict[str, Any]) -> list[str]:
@@ -74,7 +77,7 @@ def describe_bans(fields: dict[str, Any]) -> list[str]:
             "no server has told whom the auditor has flagged; `atoll run audit ADDRESS --key owner.key` asks again"
         )
         return [*(lines or ["nobody is banned"]), unknown]
-    return [*lines, *describe_named(named)] or ["nobody is banned"]
+    return [*lines, *describe_named(named), *describe_short(fields.get("short") or [])] or ["nobody is banned"]
 
 
 def history_of(log: PhaseLog) -> dict[str, Any]:

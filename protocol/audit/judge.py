@@ -26,6 +26,8 @@ MAX_FINDINGS = 4096
 """The most members whose findings are remembered. Those that were examined longest ago are dropped."""
 NEW_LOOKS = 8
 """The looks without a pass after which a newcomer is no longer urgent, and a trusted stranger is a newcomer again."""
+LONG_DOUBT = 16
+"""The looks without a pass after which a member in doubt gives way to newcomers. Two such would fill every check."""
 FOLLOW_UPS = 3
 VETERAN = 12
 """The passes up to which a member's routine looks become rarer. A cheat likely turns soon after it is trusted."""
@@ -98,15 +100,15 @@ class Judge:
         """Return how badly a member needs a look, or 0 if a routine one will do.
 
         Doubted members come first, and then those that nobody has seen. Of the other newcomers, the one that is nearest
-        to its trust goes first, because that makes room for the next. Last comes a member whose own rows were not found
-        just now, because another of its files may say more.
+        to its trust goes first, because that makes room for the next. Then come those whose doubt many looks have not
+        settled. Last comes a member whose own rows were not found just now, because another of its files may say more.
         """
         record = self._record_of(peer)
         findings = self.findings_of(peer, manifest)
         if peer == self._transport.peer_id or record.is_named or findings.suspicion >= NAMED_AT:
             return 0.0
         if findings.is_doubted:
-            return PASSES_FOR_TRUST + 1 + findings.suspicion
+            return PASSES_FOR_TRUST + 1 + findings.suspicion if findings.unpassed < LONG_DOUBT else 0.75
         needed = PASSES_FOR_TRUST if self._is_on_trial(peer, manifest) else 1
         if record.passed < needed and findings.unpassed < NEW_LOOKS:
             return 1 + (record.passed if findings.looks else PASSES_FOR_TRUST)
@@ -224,11 +226,12 @@ class Judge:
         return before
 
     def _may_flag(self, peer: str, manifest: Manifest) -> bool:
-        """Return whether statistics may flag a member. They never remove an invited one, which only loses credit.
+        """Return whether statistics may flag a member. An invited one only loses credit.
 
-        The auditor decides this, so that it also holds for nodes of older releases.
+        The auditor decides this, so that it also holds for nodes of older releases. It does not depend on
+        ``audit.remove``, because turning that on removes all who are flagged by then.
         """
-        return not manifest.removes_failed or manifest.access.admit == "open" or self._is_on_trial(peer, manifest)
+        return manifest.access.admit == "open" or self._is_on_trial(peer, manifest)
 
     def _is_on_trial(self, peer: str, manifest: Manifest) -> bool:
         """Return whether a member is a stranger that has to earn its admission."""

@@ -117,7 +117,7 @@ class AuditKeeper:
     """Keeps one peer's :class:`AuditBook`. Use it with ``async with``, inside the gossip of the phases.
 
     It logs the event ``audited`` when this peer has passed an audit, is named or loses credit, and on a bootstrap
-    peer the event ``named`` for each member that has kept failing.
+    peer the event ``named`` for each member that is flagged, or a warning if it only loses credit.
 
     Args:
         gossip: The run's open gossip, which also gives the transport, the bootstrap peers and the events.
@@ -269,6 +269,9 @@ class AuditKeeper:
         if self._is_bootstrap and is_newly_named:
             self.gossip.events("named", peer=record.peer, failures=failures, removed=is_removed)
         is_newly_short = isinstance(record, ShortRecord) and not isinstance(before, ShortRecord)
+        if self._is_bootstrap and is_newly_short and isinstance(record, ShortRecord):
+            advice = f"It stays in the run, unless you remove it with `atoll run ban ADDRESS {record.peer}`"
+            self.gossip.events("warning", message=f"the node {record.peer} {record.describe()}. {advice}")
         if record.peer == self._signer.peer_id and (is_newly_named or is_newly_short or record.passed > before.passed):
             share = {"share": record.share} if isinstance(record, ShortRecord) else {}
             self.gossip.events("audited", passed=record.passed, failures=failures, removed=is_removed, **share)

@@ -93,12 +93,19 @@ class ShortRecord(TrackRecord, frozen=True, tag="short"):
     """
 
     share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 1.0
-    """The share that it has done, and for which it is credited."""
+    """The share of all its tokens for which it is credited. Those up to its last pass count in full."""
     phase: Natural = 0
     """The phase of that finding. A later pardon voids it."""
 
     def credited(self, tokens: int) -> int:
         return min(super().credited(tokens), round(self.share * tokens))
+
+    def describe(self) -> str:
+        """Return the finding as the rest of a sentence about the member."""
+        since = f" since its last pass at outer step {self.checked_step:,}" if self.passed else ", and has passed none"
+        return (
+            f"has kept failing its audits{since}. Until it passes, it is credited with {self.share:.0%} of its tokens"
+        )
 
 
 def in_full(record: TrackRecord) -> TrackRecord:

@@ -12,6 +12,7 @@ from atoll.node.runtime.auditing.equipment import NodeEquipment
 from atoll.node.runtime.auditing.model_prober import ModelProber
 from atoll.node.runtime.fetching import audit_feed
 from atoll.node.runtime.fetching.data_feed import open_feed
+from atoll.protocol.audit.prober import Row
 from atoll.protocol.base.errors import DataError, NetworkError
 from tests.support.patching import override
 
@@ -21,6 +22,7 @@ from .harness import rows_folder, small_manifest
 pytestmark = [pytest.mark.real, pytest.mark.long]
 
 UNITS = [500, 20, 501, 23]
+ROWS = [Row(0, unit) for unit in UNITS]
 
 
 def reading(tmp_path, body):
@@ -43,9 +45,9 @@ def reading(tmp_path, body):
 
 def test_a_prober_reads_the_rows_that_a_member_has_trained_on(tmp_path):
     async def body(prober, session, feed):
-        rows = await prober._read(UNITS)
+        rows = await prober._read(ROWS)
         expected = open_samples(session.data, spec_of(session.model)).batch(np.array(UNITS))
-        assert np.array_equal(np.concatenate([rows[unit].tokens for unit in UNITS]), expected.tokens)
+        assert np.array_equal(np.concatenate([rows[row].tokens for row in ROWS]), expected.tokens)
 
     reading(tmp_path, body)
 
@@ -62,6 +64,6 @@ def test_a_check_without_data_ends_and_is_no_fault_of_the_node(tmp_path, monkeyp
         override(feed, "_prepare", prepare)
         feed.on_fault = pytest.fail
         with pytest.raises(DataError, match=message):
-            await prober._read(UNITS)
+            await prober._read(ROWS)
 
     reading(tmp_path, body)

@@ -612,6 +612,7 @@ class Runs(Driver):
         """Train an audited run until a third node, whose updates are noise, has lost credit. Return all three.
 
         The run only writes stored files. No test repeats it, because the next check may flag or clear that node.
+        Only atoll 0.10.0 can perform it. Later releases sign such a record only for an invited member.
         """
         shutil.copy(TREE / "tests/support/noisy_node.py", "noisy_node.py")
         write_bases()

@@ -7,7 +7,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from atoll.node.monitor.audit_state import describe_named, fetch_book, named_peers, named_rows
+from atoll.node.monitor.audit_state import (
+    describe_named,
+    describe_short,
+    fetch_book,
+    named_peers,
+    named_rows,
+    short_rows,
+)
 from atoll.node.monitor.run_client import TRAINERS, RunClient
 from atoll.protocol.audit.book import AuditBook
 from atoll.protocol.base.errors import NetworkError, UsageError
@@ -149,7 +156,10 @@ def _describe_rules(manifest: Manifest, names: Mapping[str, str]) -> str:
         outcome = "only flagged, because the run has an access list"
     else:
         outcome = f"only flagged; `{COMMAND} --remove` removes them too"
-    return f"{label_of(audit.auditor, names)} audits. Members that keep failing are {outcome}"
+    rules = f"{label_of(audit.auditor, names)} audits. Members that keep failing are {outcome}"
+    if manifest.access.admit == "open":
+        return rules
+    return f"{rules}. Unless it states false samples, an invited member only loses credit"
 
 
 async def read_audits(text: str, folder: Path, timeout: float, *, quiet: bool, key: Path | None) -> dict[str, Any]:
@@ -196,6 +206,7 @@ async def audits_of(client: RunClient, address: RunAddress, timeout: float) -> d
         "obstacle": printable(activity.obstacle) or None,
         "reported_ago": None if active_at is None else max(client.wall() - active_at, 0.0),
         "named": named_rows(book, phase, names),
+        "short": short_rows(book, phase, names),
     }
 
 
@@ -214,4 +225,4 @@ def describe_audits(fields: dict[str, Any]) -> list[str]:
         )
     if fields["obstacle"] and fields["auditor"]:
         lines.append(f"its last attempt has failed: {fields['obstacle']}")
-    return lines + describe_named(fields["named"])
+    return lines + describe_named(fields["named"]) + describe_short(fields.get("short", []))

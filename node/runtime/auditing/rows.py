@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
@@ -12,6 +13,7 @@ from atoll.node.data.samples import Batch, Samples
 from atoll.node.data.schedule import FEW_PARTS, GROUP, Part, Schedule
 from atoll.node.data.shards import ShardSamples
 from atoll.protocol.audit.prober import Drawn, Row
+from atoll.protocol.audit.spot_check import FEW_ROUNDS
 from atoll.protocol.rules.statements import units_in
 from atoll.protocol.wire.messages import Span
 
@@ -36,7 +38,10 @@ def draw_rows(samples: Samples | None, spans: Sequence[Span], count: int, random
     file for each member, however long the round is.
     """
     if isinstance(samples, ShardSamples) and any(len(one.slots) > FEW_PARTS for one in samples.schedule.sources):
-        return _draw_from_parts(samples, _random_units(spans, max(count, CANDIDATES), random), count, random)
+        candidates = _rows_of(samples, _random_units(spans, max(count, CANDIDATES), random))
+        drawn = _draw_from_parts(samples.schedule.sources, candidates, count, random)
+        repeated = _repeated_sources(samples.schedule.sources, candidates, units_in(spans))
+        return Drawn(drawn.rows, []) if any(row.source in repeated for row in drawn.rows) else drawn
     # All of a small data set is shuffled together, so the next units are like the stated ones.
     following = Span(max(span.start + span.count for span in spans), 4 * count)
     claimed = _rows_of(samples, _random_units(spans, count, random))
@@ -94,11 +99,19 @@ def _by_place(sources: Sequence[Schedule], rows: Sequence[Row]) -> dict[_Place, 
     return found
 
 
+def _repeated_sources(sources: Sequence[Schedule], candidates: Sequence[Row], claimed_rows: int) -> set[int]:
+    """Return the sources of a mixture that the member goes through so fast that it has just trained on any control."""
+    return {
+        source
+        for source, count in Counter(row.source for row in candidates).items()
+        if len(sources) > 1 and sources[source].units < FEW_ROUNDS * claimed_rows * count / len(candidates)
+    }
+
+
 def _draw_from_parts(
-    samples: ShardSamples, candidates: NDArray[np.int64], count: int, random: np.random.Generator
+    sources: Sequence[Schedule], candidates: Sequence[Row], count: int, random: np.random.Generator
 ) -> Drawn:
-    sources = samples.schedule.sources
-    claimed = _by_place(sources, _rows_of(samples, candidates))
+    claimed = _by_place(sources, candidates)
     total = min(count, sum(map(len, claimed.values())))
     drawn = Drawn([], [])
     for place, rows in claimed.items():

@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 from bench.support.network import Unavailable, enter
 
+from atoll.protocol.audit.records import PASSES_FOR_TRUST
 from atoll.protocol.base.errors import Removed
 from atoll.protocol.wire.identity import Ed25519Signer
 from tests.support.hosting import corpus, small_run
@@ -90,11 +91,11 @@ def scenario(tmp_path, internet, here):
     assert "waiting for admission (place 1 of 1" in first.out.read_text()
     assert not any("trainer" in command for command in first.below().values())
 
-    stranger.wait_for("audited", 2 * START, passed=1)
+    wait_for_trust(stranger)
     first.wait_for("ticket")
     second.wait_for("queued", place=1)
     assert not second.all("ticket")
-    first.wait_for("audited", 2 * START, passed=1)
+    first.wait_for("audited", 2 * START)
 
     def credit():
         rows = [row for row in page()["peers"] if row["peer"] == first.peer and row["passed_audits"]]
@@ -116,7 +117,7 @@ def laziness(tmp_path, internet, here):
     server.wait("the join command", lambda: f"atoll node {url}" in server.out.read_text())
     node = "node", url, "--device", "cpu", "--threads", "1", "--log", "plain"
     honest = start(abroad, "honest", *node)
-    honest.wait_for("audited", 2 * START, passed=1)
+    wait_for_trust(honest)
     lazy = start(elsewhere, "lazy", *node, module="tests.support.lazy_node")
 
     assert lazy.ended(4 * START) == Removed.exit_code
@@ -182,6 +183,15 @@ def resting(tmp_path, internet, here):
     assert "it joins the line when it can train" in early.last("queued")["reason"]
     paused.unlink()
     early.wait_for("queued", place=1)
+
+
+def wait_for_trust(node):
+    """A node can learn of several passes at once."""
+
+    def is_trusted():
+        return any(event["passed"] >= PASSES_FOR_TRUST for event in node.all("audited"))
+
+    node.wait("its trust", is_trusted, 3 * START)
 
 
 def unprotected(page):

@@ -19,6 +19,7 @@ from ..arithmetic import ArithmeticToy
 from ..audited import CONDUCTS, AuditedSwarm, audited, peer_id
 from ..earned import EarnedSwarm, earned
 from ..learning import Toy
+from ..tickets import OWNER
 
 pytestmark = pytest.mark.slow
 STEP = 0.1
@@ -154,10 +155,10 @@ def test_the_evidence_survives_restarts_of_the_auditor(eager):
     play(swarm, main())
 
 
-def earned_swarm(conducts, strangers=()):
+def earned_swarm(conducts, strangers=(), rules=earned):
     toy = ArithmeticToy(rules={"allowance": 1})
     options = {"steps": dict.fromkeys(MEMBERS, STEP), "probe_time": STEP / 20, "checked_means": 5}
-    swarm = EarnedSwarm(earned(toy.manifest), toy=toy, conducts=conducts, **options)
+    swarm = EarnedSwarm(rules(toy.manifest), toy=toy, conducts=conducts, **options)
     for number, name in enumerate([*MEMBERS, "auditor"]):
         if name in strangers:
             swarm.add_stranger(name, f"10.0.{number}.1")
@@ -180,6 +181,8 @@ def test_an_invited_member_only_loses_credit_until_its_work_is_found_again(eager
         await rounds(swarm, 4)
         assert (swarm.failing(), members_now(swarm)) == ({"p3"}, {"p0", "p1", "p2"})
         assert credit_of(swarm, "p0") < 0.1
+        (warning,) = [fields for _, name, event, fields in swarm.events if (name, event) == ("server", "warning")]
+        assert f"atoll run ban ADDRESS {peer_id('p0')}" in warning["message"]
 
         await served(keeper.OLD_PROTOCOL)  # atoll 0.9.0 cannot read the share, and still gets the other records.
         assert set(swarm.keepers["p1"].records()) == set(map(peer_id, MEMBERS[1:]))
@@ -189,6 +192,29 @@ def test_an_invited_member_only_loses_credit_until_its_work_is_found_again(eager
         assert credit_of(swarm, "p0") == 1
 
     play(swarm, main())
+
+
+def test_an_invited_member_is_not_flagged_while_removals_are_off(eager):
+    """A later ``--remove`` would remove it."""
+
+    def with_tickets(manifest):
+        return audited(manifest, remove=False).replace(access={"admit": "ticket"}).sign(OWNER)
+
+    swarm = earned_swarm({"p0": "noise"}, rules=with_tickets)
+    play(swarm, swarm.until(lambda: swarm.records().get("p0", TrackRecord("")).has_lost_credit, 600))
+    assert swarm.failing() == set()
+
+
+def test_a_doubt_that_is_never_settled_gives_way_to_newcomers(eager):
+    swarm = swarm_of()
+    play(swarm, rounds(swarm, 1))
+    judging = swarm.auditors["auditor"]._judge
+    judging.findings_of("newcomer", swarm.manifest).looks = 1
+    doubted = judging.findings_of("doubted", swarm.manifest)
+    doubted.specific = 3.0
+    assert judging.urgency("doubted", swarm.manifest) > judging.urgency("newcomer", swarm.manifest)
+    doubted.unpassed = judge.LONG_DOUBT
+    assert 0 < judging.urgency("doubted", swarm.manifest) < judging.urgency("newcomer", swarm.manifest)
 
 
 def test_trust_expires_without_a_penalty_when_only_others_are_found(eager):

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from atoll.monitoring.phase_rows import phase_row
+from atoll.node.monitor.phase_history import describe_bans
 from atoll.node.organiser.steering.audits import _explain, audits_of, describe_audits, propose_audits
 from atoll.node.organiser.steering.bans import propose_ban, propose_unban
 from atoll.node.organiser.steering.changes import Change
@@ -134,6 +135,10 @@ def test_a_pardon_restores_the_credit_that_was_lost_for_partial_work(run):
         record = ShortRecord("sim-p2", share=0.4, phase=phase.number)
         book.add([sign_record(phase.first.run_id, record, book.serial_of(AUDITOR) + 1, signer)], phase, signer)
         assert book.records(phase)["sim-p2"].credited(100) == 40
+        shown = await audits_of(terminal.client, terminal.address, 5.0)
+        assert (shown["named"], [row["share"] for row in shown["short"]]) == ([], [0.4])
+        assert "sim-p2" in describe_audits(shown)[-1]
+        assert "credited with 40%" in describe_bans(shown | {"bans": []})[-1]
         await terminal.do(propose_unban, ["sim-p2"])
         assert book.records(run.log.newest)["sim-p2"].credited(100) == 100
 

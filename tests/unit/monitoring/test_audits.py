@@ -119,7 +119,7 @@ def test_an_invited_member_that_has_lost_credit_is_an_alert_with_the_evidence_an
     finding = alive(run, ShortRecord(CHEAT, passed=2, checked_step=7, share=0.25))
     assert len(run.go(HOUR, audits=finding)) == 1
     (alert,) = run.board.view()["alerts"]
-    assert "since its last pass at outer step 7. They have found about 25% of the work" in alert["text"]
+    assert "since its last pass at outer step 7. Until it passes, it is credited with 25%" in alert["text"]
     assert alert["command"].splitlines()[0] == f"atoll run ban ADDRESS --key owner.key {CHEAT}"
     assert "removed" not in alert["text"]
 

@@ -19,14 +19,18 @@ ALPHABETS = {"digits": "0123456789", "letters": "abcdefghij"}
 
 @pytest.fixture(params=[None, "1,1"], ids=["one source", "a mixture"])
 def samples(request, tmp_path, monkeypatch):
-    """Two files of 30 shards, each with 250 rows. A row's characters tell its file."""
+    return samples_of(tmp_path, monkeypatch, request.param)
+
+
+def samples_of(tmp_path, monkeypatch, weights, lines=(1200, 1200)):
+    """By default, two files of 30 shards, each with 250 rows. A row's characters tell its file."""
     monkeypatch.setattr("atoll.node.data.index.SHARD_BYTES", 2000)
     monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
     random = np.random.default_rng(0)
     files = [tmp_path / f"{name}.txt" for name in ALPHABETS]
-    for file, alphabet in zip(files, ALPHABETS.values(), strict=True):
-        file.write_text("".join("".join(random.choice(list(alphabet), 49)) + "\n" for _ in range(1200)))
-    fields = {"examples": True, "reader": 4, "sampling": 2, "val_tokens": 64, "weights": request.param}
+    for file, alphabet, count in zip(files, ALPHABETS.values(), lines, strict=True):
+        file.write_text("".join("".join(random.choice(list(alphabet), 49)) + "\n" for _ in range(count)))
+    fields = {"examples": True, "reader": 4, "sampling": 2, "val_tokens": 64, "weights": weights}
     config = DataConfig(**sharded_table(files) | fields)
     index, paths = open_index(config, ByteTokenizer(), context=CONTEXT)
     cache = ShardCache(tmp_path / "state")
@@ -66,8 +70,9 @@ def test_controls_come_from_the_same_part_and_after_the_claim(samples):
         assert not used.intersection(texts_of(samples, controls))
 
 
-def test_a_round_that_uses_up_its_parts_gets_controls_from_further_on_in_the_file(samples):
+def test_a_round_that_uses_up_its_parts_gets_controls_from_further_on_in_the_file(samples, monkeypatch):
     """This is the case at the guide's sizes."""
+    monkeypatch.setattr("atoll.node.runtime.auditing.rows.FEW_ROUNDS", 1)  # These files are far smaller.
     spans = [Span(0, 4000)]
     used = set(claimed_texts(samples, spans))
     draws = [draw_rows(samples, spans, 12, np.random.default_rng(seed)) for seed in range(20)]
@@ -76,6 +81,13 @@ def test_a_round_that_uses_up_its_parts_gets_controls_from_further_on_in_the_fil
     assert len(elsewhere) >= 15
     is_alike = [files_of(texts_of(samples, rows)) == files_of(texts_of(samples, controls)) for rows, controls in draws]
     assert sum(is_alike) >= 17  # One part of the 60 ends its file, and its neighbour begins the next.
+
+
+def test_a_small_source_that_repeats_in_every_round_gives_no_controls(tmp_path, monkeypatch):
+    """They would be rows that the member has trained on, so its own could not stand out."""
+    samples = samples_of(tmp_path, monkeypatch, "1,1", lines=(1200, 20))
+    draws = [draw_rows(samples, [Span(100, 400)], 12, np.random.default_rng(seed)) for seed in range(20)]
+    assert {(drawn.rows[0].source, len(drawn.controls)) for drawn in draws} == {(0, 12), (1, 0)}
 
 
 @pytest.mark.slow

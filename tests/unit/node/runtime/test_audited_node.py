@@ -41,7 +41,7 @@ def test_a_volunteer_hears_of_the_first_pass_and_of_being_named():
 def test_a_volunteer_hears_that_its_credit_is_lowered():
     event = {"event": "audited", "passed": 0, "failures": [], "removed": False, "share": 0.4}
     (line,) = lines([(0, event)], width=1000)
-    assert "finds only 40% of this node's work" in line
+    assert "lowered to 40% until it passes again" in line
 
 
 def test_a_host_shows_the_audits_of_its_observer():
