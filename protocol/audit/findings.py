@@ -21,6 +21,8 @@ CLEAR_FAULT = 3.0
 """What a false statement or an unrelated update adds, so three of them flag. A good round takes away half as much."""
 MOST_SPECIFIC = 1.5
 """The most that a look adds in the specific test, or takes away. Honest work varies more there, so a flag takes six."""
+SILENT_RELIEF = MOST_SPECIFIC / 12
+"""What aligned work takes away where that test says nothing. A doubt would otherwise outlast a change of the data."""
 FADING = 0.8
 """The weight of a member's earlier looks in its level, beside a new one."""
 OWN_LEVEL_AFTER = 3
@@ -152,7 +154,9 @@ def specific_evidence(look: Look, standard: Standard) -> float:
     """
     if standard.provable >= TELLING:
         return min(max(standard.demanded - look.z, -MOST_SPECIFIC), MOST_SPECIFIC)
-    return -MOST_SPECIFIC if look.is_confirmed else 0.0
+    if look.is_confirmed:
+        return -MOST_SPECIFIC
+    return -SILENT_RELIEF if standard.expected < TELLING and look.is_aligned else 0.0
 
 
 def general_evidence(look: Look, standard: Standard) -> float:

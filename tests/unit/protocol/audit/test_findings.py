@@ -1,5 +1,6 @@
 """What a look shows, and how the looks at a member add up."""
 
+import itertools
 import math
 
 import numpy as np
@@ -84,11 +85,12 @@ def test_rows_that_could_not_have_been_found_count_for_nothing():
     assert run.check(look(0.0, predicted=1.0, alignment=6.0)) == "passed"
 
 
-def test_looks_on_hard_files_do_not_clear_a_copy():
-    turns = iter([COPY, *[look(0.0, predicted=1.0, alignment=6.0)] * 4] * 6)
+def test_looks_on_hard_files_end_a_doubt_but_do_not_clear_a_copy():
+    aligned = look(0.0, predicted=1.0, alignment=6.0)
+    turns = itertools.cycle([COPY, aligned, aligned])
+    assert Run().checks_until_named(lambda: next(turns)) == 19
     run = Run()
-    assert run.checks_until_named(lambda: next(turns)) == 26
-    assert run.a.unpassed == 26
+    assert [run.check(one) for one in (COPY, COPY, *[aligned] * 13)][-2:] == ["skipped", "passed"]
 
 
 @pytest.mark.parametrize("witness", [NOISE, HARD], ids=["everybody is missed", "nobody could be found"])
