@@ -6,7 +6,7 @@ auditor and the removal. The auditor is an observer that can probe 150 rows in a
     python -m bench.audits corpora caught --first-seed 10 --seeds 5 --json audits.json
     python -m bench.audits cheats honest cost --first-seed 10 --json audits.json
 
-The first three parts train 279,000 weights for 60 rounds. Each corpus has unlike files in over 16 shards.
+The first three parts train 204,000 weights for 60 rounds. Each corpus has unlike files in over 16 shards.
 
 ``corpora``
     Four honest members on each corpus. Nobody may ever be named or lose credit.
@@ -62,6 +62,8 @@ from .support.options import rows_file
 Row = dict[str, Any]
 NODES = 8
 ROUNDS = 100
+PROBES_IN_A_ROUND = 150
+"""About as many as two cores take in a run of ``150m``."""
 LIMIT = 1e6
 """The virtual seconds after which a run counts as stalled."""
 
@@ -108,7 +110,8 @@ CORPORA = {
 CHEATED_CORPUS = "code and a log"
 LONG_ROUNDS = 60
 STEP_TOKENS = 512
-ONE_LAYER = {"width": 128, "heads": 4, "kv_heads": 4, "ffn": 384}
+INNER_STEPS = 5
+ONE_LAYER = {"width": 112, "heads": 4, "kv_heads": 4, "ffn": 288}
 FOUR_LAYERS = {"width": 64, "heads": 2, "kv_heads": 2, "ffn": 192, "layers": 4}
 MEMBERS = "p0", "p1", "p2", "p3"
 
@@ -117,7 +120,7 @@ def toy_on(corpus: str, folder: Path, seed: int, shape: dict[str, int] = ONE_LAY
     kinds = CORPORA[corpus]
     context = 64 if "chats" in kinds else 16
     data = [str(folder_of(kind)) for kind in kinds]
-    sizes = {"context": context, "batch": STEP_TOKENS // context}
+    sizes = {"context": context, "batch": STEP_TOKENS // context, "inner_steps": INNER_STEPS}
     rounds = round(stretch * LONG_ROUNDS)
     toy = Toy(folder, nodes=len(MEMBERS), rounds=rounds, seed=seed, shape=shape, data=data, **sizes)
     assert len(toy.samples.schedule.slots) > FEW_PARTS
@@ -160,6 +163,7 @@ LOOK_FIELDS = "name", "outer_step", "outcome", "z", "expected", "alignment"
 
 def audited_swarm(toy: Toy, seed: int, members: Sequence[str] = MEMBERS, **options: Any) -> AuditedSwarm:
     hosts = options.pop("hosts", {})
+    options.setdefault("probe_time", STEP_TIME * toy.manifest.round.inner_steps / PROBES_IN_A_ROUND)
     swarm = AuditedSwarm(audited(toy.manifest), seed=seed, toy=toy, log=False, checked_means=1000, **options)
     for host in *members, "auditor":
         swarm.add(host, trains=host != "auditor", **hosts.get(host, {}))
@@ -192,7 +196,7 @@ CHEATS = {
     "last average": 0.0,
     "near-copy": 0.0,
     "shuffled gradients": 0.0,
-    "the first step": 0.1,
+    "the first step": 1 / INNER_STEPS,
     "a third of the steps": 1 / 3,
     "the start of each row": 1 / 8,
     "the end of each row": 1 / 4,

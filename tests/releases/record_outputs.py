@@ -43,5 +43,5 @@ def record(version, folder, names):
 
 
 if __name__ == "__main__":
-    possible = [name for name, first in RUNS.items() if sys.argv[1] in releases(first)]
+    possible = [name for name, first in RUNS.items() if sys.argv[1] in releases(first) and name != "shortened"]
     record(sys.argv[1], Path(sys.argv[2]).resolve(), sys.argv[3:] or possible)
