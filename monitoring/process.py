@@ -13,7 +13,7 @@ import signal
 import socket
 import sqlite3
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import msgspec
@@ -34,7 +34,7 @@ from .history import History
 from .loggers import Loggers, Notify
 from .results.answers import read_answers
 from .results.publication import read_publication
-from .updates import Notice, Settings, Update
+from .updates import Lock, Notice, Settings, Update
 
 NICENESS = 10
 """The process runs at a low priority, so that training gets the CPU first."""
@@ -96,10 +96,12 @@ async def serve(notify: Notify) -> None:
                 outbox.put(message)
 
     has_warned = False
+    lock = settings.lock
     board.view()  # Read the stored curves before the first viewer asks.
-    async with _page(board, settings.listener):
+    async with _page(board, settings.listener, lambda: lock):
         while (line := await lines.readline()).endswith(b"\n"):
             update = msgspec.json.decode(line, type=Update)
+            lock = update.lock
             try:
                 board.apply(update)
             except sqlite3.Error as error:
@@ -114,7 +116,7 @@ async def serve(notify: Notify) -> None:
 
 
 @contextlib.asynccontextmanager
-async def _page(board: Board, listener: int | None) -> AsyncIterator[None]:
+async def _page(board: Board, listener: int | None, lock: Callable[[], Lock | None]) -> AsyncIterator[None]:
     """Serve the page on an inherited socket for the duration of the block."""
     if listener is None:
         yield
@@ -124,7 +126,7 @@ async def _page(board: Board, listener: int | None) -> AsyncIterator[None]:
     from .web import create_app
 
     config = uvicorn.Config(
-        create_app(board), http="h11", ws="none", lifespan="off", log_level="error", access_log=False,
+        create_app(board, lock), http="h11", ws="none", lifespan="off", log_level="error", access_log=False,
         server_header=False, limit_concurrency=MAX_CONNECTIONS,
     )  # fmt: skip
     server = uvicorn.Server(config)

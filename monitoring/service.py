@@ -8,6 +8,7 @@ import logging
 import os
 import shlex
 from collections.abc import AsyncIterator, Callable, Mapping
+from dataclasses import replace
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Self
@@ -30,6 +31,7 @@ from atoll.protocol.rules.phases import Phase
 from atoll.protocol.watch.about import Recruiting
 from atoll.protocol.watch.last_vote import serve_last_vote
 from atoll.protocol.watch.lies import LieRow, earliest, lies_by_peer, read_lies
+from atoll.protocol.watch.link_keeper import LinkKeeper
 from atoll.protocol.watch.outlook import Outlook, ask_outlook, serve_outlook
 from atoll.protocol.watch.page_texts import PageTexts
 from atoll.protocol.watch.prompt_requests import serve_prompts
@@ -39,6 +41,7 @@ from atoll.protocol.wire.local_address import listener_of
 from atoll.protocol.wire.messages import Member
 from atoll.protocol.wire.passes import Passes
 from atoll.protocol.wire.succession import read_succession
+from atoll.protocol.wire.ticket import Ticket
 from atoll.protocol.wire.transport import Admission, PeerId
 
 from .alerts.expiries import expiring_tickets
@@ -65,7 +68,7 @@ from .results.trend import decay_of, restart_of
 from .sources import Sources
 from .stored import was_diverged
 from .suspects import removal_of
-from .updates import About, Expiry, Notice, RelayRow, RunInfo, Settings, Update
+from .updates import About, Expiry, Lock, Notice, RelayRow, RunInfo, Settings, Update
 
 SOURCE = "monitor"
 """The ``source`` field of the events that monitoring writes."""
@@ -104,6 +107,7 @@ class Watch:
         self._full_disks: list[str] = []
         self._expiries: list[Expiry] = []
         self._is_host = False
+        self._links: LinkKeeper | None = None
         self._outlook: Outlook | None = None
         """That of the monitor process if the run is hosted from here, and otherwise that of its server."""
 
@@ -142,7 +146,7 @@ class Watch:
         poller = Poller(sources.transport, sources.signer, sources.manifest, sources.feed, sources.phases)
         on_update = partial(self._pass_on, sources, poller, texts)
         settings = Settings(
-            _describe(sources, poller.manifest, texts.shown),
+            self._describe(sources, poller.manifest, texts),
             os.fsencode(folder),
             sources.signer.peer_id,
             None if self._listener is None else self._listener.fileno(),
@@ -150,7 +154,7 @@ class Watch:
             options.wandb,
             options.notify,
         )
-        supervising = asyncio.create_task(self._supervise(settings, folder / LOG_FILE, log))
+        supervising = asyncio.create_task(self._supervise(sources, settings, log))
         polling = asyncio.create_task(self._poll(poller, on_update, log))
         asking = asyncio.create_task(self._ask_servers(sources, poller, texts))
         if self.url is not None:
@@ -176,6 +180,9 @@ class Watch:
         if not sources.is_server:
             return
         await texts.serve(transport, is_watcher)
+        if isinstance(transport.admission, TicketAdmission):
+            self._links = LinkKeeper(transport, transport.admission, manifest, folder)
+            await self._links.serve()
         await serve_disk(transport, folder, round_bytes(manifest), sources.disk_forecast)
         await serve_prompts(transport, signer, manifest, partial(replace_prompts, folder))
         is_vouched = await serve_proxy(transport, signer, manifest, is_watcher)
@@ -196,6 +203,8 @@ class Watch:
             servers = sources.current_address().peer_ids
             self._restorable = [] if sources.restorable is None else await sources.restorable()
             await texts.fetch(transport, servers if sources.is_server else ())
+            if self._links is not None:
+                await self._links.refresh(servers)
 
             disk_warnings = await full_disks(transport, servers)
             if sources.is_server:
@@ -219,7 +228,8 @@ class Watch:
 
     def _pass_on(self, sources: Sources, poller: Poller, texts: PageTexts, update: Update) -> None:
         """Add what this peer knows to an update of the poller's, and send it to the monitor process."""
-        update.run = _describe(sources, poller.manifest, texts.shown)
+        update.run = self._describe(sources, poller.manifest, texts)
+        update.lock = self._lock(sources)
         update.lies = self._lies
         update.restorable = self._restorable
         update.full_disks = self._full_disks
@@ -236,6 +246,27 @@ class Watch:
         if (relay := self._latest.get(("relay", 0))) is not None:
             update.relay = msgspec.convert(relay, RelayRow)
         self._send(update)
+
+    def _lock(self, sources: Sources) -> Lock | None:
+        if self._links is None or not self._links.is_private:
+            return None
+        link = self._links.link
+        if link is None:
+            return Lock()
+        address = sources.current_address()
+        servers = _granters(address, link.issue.ticket, sources.transport.admission) or address.peers
+        return Lock(link.secret, RunAddress(address.run_id, servers, link.invitation(address.run_id)).with_secret())
+
+    def _describe(self, sources: Sources, manifest: Manifest, texts: PageTexts) -> RunInfo:
+        if self._links is None or not self._links.is_private:
+            return _describe(sources, manifest, texts.shown)
+        # What a viewer gets must not let it join, so the page's script puts the link in the place of ADDRESS.
+        return msgspec.structs.replace(
+            _describe(sources, manifest, replace(texts.shown, invitation=None)),
+            address=None,
+            join=join_command(manifest, "ADDRESS", is_data_shared=sources.is_data_shared),
+            export=export_command(manifest, "ADDRESS"),
+        )
 
     def _anchored_step(self, manifest: Manifest) -> int | None:
         anchors = [self._latest.get(("anchor", chain.index), {}) for chain in manifest.chains]
@@ -269,12 +300,14 @@ class Watch:
                 return
             await asyncio.wait([supervising], timeout=0.2)
 
-    async def _supervise(self, settings: Settings, output: Path, log: Events) -> None:
+    async def _supervise(self, sources: Sources, settings: Settings, log: Events) -> None:
         """Keep a monitor process running until :meth:`_close` has ended it."""
+        output = sources.folder / LOG_FILE
 
         async def run_once() -> str | None:
+            current = msgspec.structs.replace(settings, lock=self._lock(sources))  # The link may have been replaced.
             try:
-                code, words = await self._run_process(settings, output, log)
+                code, words = await self._run_process(current, output, log)
                 if self._process is None:
                     return None
                 cause = f"{exit_text(code, words)} (all of its output is in {output})"
@@ -342,11 +375,16 @@ def _with_invitation(
     if invited is None or invited.invitation is None:
         return address, None
     ticket = invited.invitation.ticket
-    granters = admission.servers.granters
-    servers = [text for text in address.peers if ticket.names(peer_of(text)) or peer_of(text) in granters]
+    servers = _granters(address, ticket, admission)
     if not servers:
         return address, None
     return RunAddress(address.run_id, servers, invited.invitation), ticket_state(admission, ticket)
+
+
+def _granters(address: RunAddress, ticket: Ticket, admission: Admission) -> list[str]:
+    """Return the multiaddresses of the servers that can give a badge for a ticket."""
+    signed = admission.servers.granters
+    return [text for text in address.peers if ticket.names(peer_of(text)) or peer_of(text) in signed]
 
 
 def may_watch(

@@ -112,6 +112,15 @@ class RunInfo(msgspec.Struct, frozen=True):
     """See :class:`atoll.protocol.wire.address.PageAddress`."""
 
 
+class Lock(msgspec.Struct, frozen=True):
+    """Closes the page of a private run. It is no part of :class:`RunInfo`, which viewers and loggers get."""
+
+    secret: str | None = None
+    """That of the link, or None if no link is valid now."""
+    invitation: str | None = None
+    """The address with the link's ticket."""
+
+
 class Settings(msgspec.Struct, frozen=True):
     run: RunInfo
     folder: bytes
@@ -123,6 +132,7 @@ class Settings(msgspec.Struct, frozen=True):
     wandb: str | None = None
     notify: tuple[str, ...] = ()
     """The URLs of ``--notify``, which are secret."""
+    lock: Lock | None = None
 
 
 class PeerRow(msgspec.Struct, frozen=True):
@@ -312,6 +322,7 @@ class Update(msgspec.Struct):
     outlook: Outlook | None = None
     """What that server expects, if it is another peer."""
     audits: Audits | None = None
+    lock: Lock | None = None
 
 
 class Notice(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+import secrets
 import time
+from collections.abc import Awaitable, Callable
 from importlib import resources
 from typing import Any
 
@@ -19,15 +21,18 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from atoll.protocol.wire.address import PageAddress
+from atoll.protocol.wire.private_link import CHALLENGE, PRIVATE, seal_answer, view_token
 
 from .board import LEADERS, Board
 from .metrics import RunCollector
+from .updates import Lock
 
 FILES = {
     "/": ("index.html", "text/html"),
     "/app.js": ("app.js", "text/javascript"),
     "/chart.js": ("chart.js", "text/javascript"),
     "/common.js": ("common.js", "text/javascript"),
+    "/link.js": ("link.js", "text/javascript"),
     "/style.css": ("style.css", "text/css"),
     "/icon.svg": ("icon.svg", "image/svg+xml"),
 }
@@ -38,8 +43,11 @@ MAX_LOSSES = 10_000
 """The most values of each kind in one response of ``/api/losses``."""
 
 
-def create_app(board: Board) -> Starlette:
-    """Return the application. Its handlers are coroutines, so that only the event loop's thread uses the board."""
+def create_app(board: Board, lock: Callable[[], Lock | None] = lambda: None) -> Starlette:
+    """Return the application. Its handlers are coroutines, so that only the event loop's thread uses the board.
+
+    While ``lock`` returns one, a visitor without the link gets only :data:`FILES`, which are the same for every run.
+    """
     registry = CollectorRegistry()
     registry.register(RunCollector(board))
     static = resources.files("atoll.monitoring") / "static"
@@ -52,6 +60,13 @@ def create_app(board: Board) -> Starlette:
 
         return Route(path, file)
 
+    def data_route(path: str, handler: Callable[[Request], Awaitable[Response]]) -> Route:
+        async def guarded(request: Request) -> Response:
+            _check_viewer(request, lock())
+            return await handler(request)
+
+        return Route(path, guarded)
+
     async def run(request: Request) -> Response:
         view = board.view()
         peers = view["peers"]
@@ -61,9 +76,25 @@ def create_app(board: Board) -> Starlette:
         page = {"peers": peers[offset : offset + limit], "peer_count": len(peers), "time": round(time.time(), 1)}
         return _json(view | page | {"leaderboard": board.leaderboard(_number(request, "leaders", LEADERS))})
 
-    async def address(request: Request) -> Response:
+    def page_address(text: str | None) -> PageAddress:
         info = board.run
-        return _json(PageAddress(info.address, info.admit, info.listener, info.phase, info.succession))
+        return PageAddress(text, info.admit, info.listener, info.phase, info.succession)
+
+    async def address(request: Request) -> Response:
+        if lock() is not None:  # Even the token of a browser does not open this.
+            raise _refusal()
+        return _json(page_address(board.run.address))
+
+    async def link(request: Request) -> Response:
+        held, asked = lock(), request.query_params.get("request", "")
+        if held is None:
+            raise HTTPException(404)
+        if held.secret is None or not re.fullmatch("[0-9a-f]{96}", asked):
+            raise _refusal()
+        sealed = seal_answer(held.secret, bytes.fromhex(asked), msgspec.json.encode(page_address(held.invitation)))
+        if sealed is None:
+            raise _refusal()
+        return Response(sealed, headers=HEADERS, media_type="application/octet-stream")
 
     async def metric_curves(request: Request) -> Response:
         return _json(board.metric_curves())
@@ -86,11 +117,24 @@ def create_app(board: Board) -> Starlette:
         response.headers.update(error.headers or {})
         return response
 
-    routes = [Route("/api/run", run), Route("/api/curve", curve), Route("/api/losses", losses)]
-    routes += [Route("/api/metrics", metric_curves), Route("/api/address", address)]
-    routes += [Route("/metrics", metrics), *(file_route(path, *entry) for path, entry in FILES.items())]
+    routes = [data_route("/api/run", run), data_route("/api/curve", curve), data_route("/api/losses", losses)]
+    routes += [data_route("/api/metrics", metric_curves), data_route("/metrics", metrics)]
+    routes += [Route("/api/address", address), Route("/api/link", link)]
+    routes += [file_route(path, *entry) for path, entry in FILES.items()]
     compression = Middleware(GZipMiddleware, compresslevel=6)
     return Starlette(routes=routes, middleware=[compression], exception_handlers={HTTPException: on_error})
+
+
+def _check_viewer(request: Request, lock: Lock | None) -> None:
+    if lock is None:
+        return
+    shown = request.headers.get("authorization", "").encode()
+    if lock.secret is None or not secrets.compare_digest(shown, f"Bearer {view_token(lock.secret)}".encode()):
+        raise _refusal()
+
+
+def _refusal() -> HTTPException:
+    return HTTPException(401, PRIVATE, {"WWW-Authenticate": CHALLENGE})
 
 
 def _json(value: dict[str, Any] | PageAddress, status: int = 200) -> Response:

@@ -2,6 +2,7 @@
 
 import { Chart } from "./chart.js";
 import { $, clipped, count, duration, html, loss, moment, percent, plural, rate, setRows, setText, significant, svg, whole } from "./common.js";
+import { credentials, secret } from "./link.js";
 
 const POLL_EVERY = 3000; // milliseconds
 const CURVE_BYTES_PER_SECOND = 2000; // before compression; a long curve is fetched less often
@@ -105,7 +106,7 @@ function drawResult(run) {
   $("next-command").hidden = $("copy-next").hidden = !run.verdict?.command;
   $("key-hint").hidden = !`${run.verdict?.command} ${run.export}`.includes("owner.key");
   setText("export-how", describeExport(run.export ?? ""));
-  setText("export", run.export ?? "");
+  setText("export", secret ? withPageUrl(run.export ?? "") : run.export ?? "");
 }
 
 function drawAnswers({ answers }) {
@@ -145,6 +146,8 @@ function contactOf(text) {
 function withPageUrl(command) {
   const url = (location.origin + location.pathname).replace(/\/+$/, "");
   if (!/^[\w.:/%~[\]-]+$/.test(url)) return command; // A shell or Python could interpret other characters.
+  const link = `${url}/#key=${secret}`;
+  if (secret && /\bADDRESS\b/.test(command)) return command.replace("ADDRESS", command.startsWith("atoll ") ? `'${link}'` : link);
   const needsQuotes = url.includes("[") && command.startsWith("atoll ");
   return command.replace(/'?atoll:[^\s'"]+'?/, needsQuotes ? `'${url}'` : url);
 }
@@ -171,6 +174,7 @@ function drawJoining(run) {
   setText("join-own-pc", `${$("join").textContent} --give-way --follow --service systemd`);
   $("own-pc-step").hidden = Boolean(about.own_loop) || $("join").textContent === run.join; // --follow needs the URL.
   setText("join-in-full", run.join ?? "");
+  $("join-in-full").parentElement.hidden = Boolean(secret);
   $("commands").hidden = isOver(run) || !run.join;
   $("seats").hidden = !run.seats_taken;
   $("closed").hidden = isOver(run) || Boolean(run.join);
@@ -374,8 +378,16 @@ async function follow(feed, run) {
   feed.draw(JSON.parse(text));
 }
 
+function showLock(isLocked) {
+  $("private").hidden = !isLocked;
+  for (const part of document.querySelectorAll("main, #state, #about")) part.hidden = isLocked;
+  document.querySelector("footer").hidden = isLocked || Boolean(secret); // Its links would not send the token.
+  if (isLocked) $("volunteer").hidden = true;
+}
+
 async function get(path) {
-  const response = await fetch(path, { signal: AbortSignal.timeout(15000) });
+  const response = await fetch(path, { headers: credentials, signal: AbortSignal.timeout(15000) });
+  showLock(response.status === 401);
   if (!response.ok) throw new Error(`${path}: status ${response.status}`);
   return response.text();
 }
@@ -426,5 +438,11 @@ for (const button of document.querySelectorAll("[data-copies]")) {
     setTimeout(() => setText(button.id, "Copy"), 2000);
   });
 }
+$("volunteer").addEventListener("click", (event) => {
+  if (!secret) return;
+  event.preventDefault(); // The jump would take the secret out of the address bar.
+  $("join-title").scrollIntoView();
+});
+addEventListener("hashchange", () => location.hash.startsWith("#key=") && location.reload());
 document.addEventListener("visibilitychange", () => document.hidden || refresh());
 refresh();

@@ -112,7 +112,7 @@ def host(
 
       atoll host --days 14 --nodes 12 --gpu rtx3060 --up 20Mbit --admit ticket --data corpus/ --public-name example.org
 
-      atoll host --preset demo --data corpus/ --upnp --max-upload 20Mbit
+      atoll host --preset demo --data corpus/ --admit link --upnp --max-upload 20Mbit
 
       atoll host --service systemd
 

@@ -26,6 +26,7 @@ from .options.model_options import (
 )
 from .options.setting_flags import SettingFlags
 from .options.setting_options import (
+    LINK_WARNING,
     ROUNDS,
     TRAINING,
     AdmitOption,
@@ -192,6 +193,8 @@ def new(
     with reporting(), loading_model(model):
         draft = write_draft(output, DraftOptions(given, tokens, peers, epochs))
     draft.notes.lines.extend(bytes_notes(given))
+    if admit == "link":
+        draft.notes.warnings.append(LINK_WARNING)
     if not verbose:
         draft = draft._replace(notes=draft.notes.without_details())
     print_draft(draft, output)

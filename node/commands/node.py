@@ -217,13 +217,14 @@ def node(
     if service is not None:
         from atoll.node.hosting.service import write_node_agent, write_user_unit
         from atoll.node.hosting.service_manager import service_warnings, windows_steps
+        from atoll.node.runtime.joining import service_address
         from atoll.protocol.wire.address import RunAddress
 
         # The service gets the options that differ from their defaults, but not --service itself.
         left_out = defaults_of(node) | {"service": service}
         words = as_words(ctx.command, {key: value for key, value in ctx.params.items() if value != left_out.get(key)})
         run_id = RunAddress.parse(options.address).run_id.hex()
-        words += ["--", address]
+        words += ["--", service_address(address, state)]
         if service == "launchd":
             written = write_node_agent(run_id, words, state)
         else:

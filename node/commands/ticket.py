@@ -209,3 +209,44 @@ def revoke(
         line = f"revoked ticket {row['id']}; identities that had used it: {row['used']}"
         typer.echo(f"{line} ({names})" if names else line)
     return 0
+
+
+@ticket_app.command(name="new-link")
+def new_link(
+    address: AddressArgument, key: KeyOption = DEFAULT_KEY, json: JsonOption = False, timeout: TimeoutOption = 20.0
+) -> int:
+    """Replace the run's private link, and print the new one for each of its servers.
+
+    The nodes that came by the old link leave the run, because a stranger may be among them. What they have contributed
+    stays, and each returns when it is started with the new link. Those with a personal invitation stay.
+
+    A run with tickets that had no link gets one, and its page becomes private for good.
+
+    Examples:
+
+      atoll ticket new-link @address --key owner.key
+    """
+    result = _as_owner(address, key, timeout, lambda office: office.replace_link(), quiet=json)
+    if json:
+        print_json(result)
+        return 0
+    for link in result["links"]:
+        typer.echo(link)
+    for warning in result["warnings"]:
+        typer.echo(f"atoll: warning: {printable(warning)}", err=True)
+    typer.echo(f"atoll: {_fate_of_members(result['revoked'])}", err=True)
+    return 0
+
+
+def _fate_of_members(revoked: list[Row]) -> str:
+    if not revoked:
+        return "the page now opens only with this link; the present members stay"
+    count = sum(row["used"] for row in revoked)
+    if not count:
+        return "the old link no longer works; no node had joined by it"
+    names = printable(", ".join(name for row in revoked for name in row["names"] if name))
+    nodes = units.several(count, "node") + (f" ({names})" if names else "")
+    return (
+        f"the old link no longer works, and the {nodes} that came by it must leave. Their work stays. Send your "
+        "friends the new link, with which they restart and keep their credit. Nodes with a personal invitation stay"
+    )

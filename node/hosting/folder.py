@@ -32,8 +32,9 @@ from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.signed_manifest import load_signed
 from atoll.protocol.sync.file_list import CONVERTED
 from atoll.protocol.sync.files import files_beside
+from atoll.protocol.watch.link_keeper import LinkFiles
 from atoll.protocol.wire import succession
-from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.address import RunAddress, read_address
 from atoll.protocol.wire.delegation import Grant, grant_from_text, may_pause
 from atoll.protocol.wire.identity import Ed25519Signer, load_identity, load_or_create_identity
 from atoll.protocol.wire.ticket import LATEST, Invitation
@@ -130,6 +131,26 @@ class HostFolder:
     def guest_invitation(self) -> Path:
         """The invitation with which the server measures and tunes a run with tickets. It lets nobody train."""
         return self.path / "guest.invitation"
+
+    @property
+    def link(self) -> LinkFiles:
+        return LinkFiles(self.path)
+
+    @property
+    def can_invite_observer(self) -> bool:
+        return self.invitation.exists() or self.link.read() is not None
+
+    def own_invitation(self, run_id: bytes, *, is_reading: bool = False) -> Invitation | None:
+        """Return the ticket of the observer, or of the server's commands that only read. Raises :class:`AtollError`.
+
+        A second server of a private run has only the link's, which changes with the link.
+        """
+        files = [self.guest_invitation, self.invitation] if is_reading else [self.invitation]
+        for file in files:
+            if file.exists():
+                return RunAddress.parse(read_address(f"@{file}")).invitation
+        link = self.link.read()
+        return None if link is None else link.invitation(run_id)
 
     @property
     def identity(self) -> Path:

@@ -19,8 +19,7 @@ def hosted_address(folder: HostFolder) -> str:
         raise NetworkError(
             f"the server of run {public.run_id.hex()[:12]} is not running; start it with `{folder.start_command}`"
         )
-    files = [file for file in (folder.guest_invitation, folder.invitation) if file.exists()]
-    invitation = RunAddress.parse(read_address(f"@{files[0]}")).invitation if files else None
+    invitation = folder.own_invitation(public.run_id, is_reading=True)
     # The router may not loop the public address back.
     options = (folder.load() or Settings()).options
     local = from_here(Multiaddr.parse(options.listen_addresses[0], listen=True)).at(PeerId(folder.peer_id()))

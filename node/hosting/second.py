@@ -9,16 +9,20 @@ from atoll.node.models.config import DataConfig, read_model_table, to_toml
 from atoll.node.monitor.run_client import RunClient
 from atoll.node.runtime.checks.peer_files import fetch_data_list, fetch_listing
 from atoll.protocol.base.errors import NetworkError, UsageError
+from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.libp2p.nat.reachability import ReachabilityWatch, judge
 from atoll.protocol.libp2p.transport import HivemindTransport
+from atoll.protocol.membership.admission import TicketAdmission
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES
 from atoll.protocol.sync.files import fetch_file
 from atoll.protocol.watch.about import Recruiting
+from atoll.protocol.watch.link_keeper import link_issues
 from atoll.protocol.watch.page_texts import PageTexts
 from atoll.protocol.wire.address import Multiaddr, RunAddress
-from atoll.protocol.wire.ticket import is_public
+from atoll.protocol.wire.private_link import PrivateLink
+from atoll.protocol.wire.ticket import Issue, is_public
 from atoll.protocol.wire.transport import PeerId
 
 from .folder import HostFolder
@@ -33,6 +37,7 @@ async def copy_run(
     listen: Sequence[str] | None,
     on_manifest: Callable[[Manifest], None],
     say: Callable[[str], None],
+    secret: str | None = None,
 ) -> list[str]:
     """Download a run's manifest and the files that it pins, and return the multiaddresses of its servers that answer.
 
@@ -43,6 +48,7 @@ async def copy_run(
         listen: The new server's listen addresses, which the others are asked to connect to. None skips that.
         on_manifest: Called before any large file is downloaded, when the model's configuration is in the folder.
         say: Prints a line of progress.
+        secret: That of the link that has led to ``address``.
 
     Raises:
         UsageError: The run does not admit the new server.
@@ -56,6 +62,10 @@ async def copy_run(
         log, transport = await client.phases(TIMEOUT), client.transport
         manifest = log.first
         _check_admission(log.newest.manifest, address, own)
+        admission = transport.admission
+        issues = link_issues(admission.book) if isinstance(admission, TicketAdmission) else []
+        if issues:
+            _copy_link(issues, address.run_id, secret, folder)
         if listen is not None:
             await _check_port(transport)
         known = log.newest.address(address)
@@ -68,9 +78,19 @@ async def copy_run(
     finally:
         await client.close()
     folder.write(folder.manifest.name, to_toml(manifest))
-    if address.invitation is not None and address.invitation.ticket.uses:
+    ticket = None if address.invitation is None else address.invitation.ticket
+    if ticket is not None and ticket.uses and all(issue.ticket != ticket for issue in issues):
         folder.write(folder.invitation.name, f"{address.with_secret()}\n", is_secret=True)
     return [text for text in known.peers if Multiaddr.parse(text).peer in peers]
+
+
+def _copy_link(issues: list[Issue], run_id: bytes, secret: str | None, folder: HostFolder) -> None:
+    """Keep the page of a private run private here too. Without ``secret``, the link comes once the owner has signed."""
+    links = [] if secret is None else [PrivateLink(secret, issue) for issue in issues]
+    try:
+        folder.link.write(next((link for link in links if link.is_for(run_id)), None))
+    except OSError as error:
+        raise folder_error(folder.path, error) from None
 
 
 def _check_admission(manifest: Manifest, address: RunAddress, own: str) -> None:

@@ -36,7 +36,7 @@ from atoll.protocol.base.process_limits import lower_priority
 from atoll.protocol.phases.log import FILE, FOLDER, PhaseLog
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.signed_manifest import load_signed
-from atoll.protocol.wire.address import Multiaddr, RunAddress, read_address
+from atoll.protocol.wire.address import Multiaddr, RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.ticket import without_secrets
 
@@ -163,7 +163,7 @@ async def _observe(server: Server, address: RunAddress, warn: Callable[[str], No
     """Keep an observer running. Nothing that happens to it disturbs the bootstrap peer."""
     folder = server.folder
     while server.observer is not None:
-        await _until(lambda: not server.has_tickets or folder.invitation.exists())
+        await _until(lambda: not server.has_tickets or folder.can_invite_observer)
         await _until(lambda: last_event(folder.path / EVENT_FILE, ["state"]).get("state") != "waiting")
         new_work = _NewWork(folder)
         run_once = partial(_observe_once, server, address)
@@ -175,8 +175,8 @@ async def _observe_once(server: Server, address: RunAddress) -> str | None:
     """Run one observer. Return None if it reports that the run is over, and otherwise how it has ended."""
     try:
         server.folder.give_observer_identity()
-        invited = RunAddress.parse(read_address(f"@{server.folder.invitation}")) if server.has_tickets else address
-        text = RunAddress(address.run_id, address.peers, invited.invitation).with_secret()
+        invitation = server.folder.own_invitation(address.run_id) if server.has_tickets else None
+        text = RunAddress(address.run_id, address.peers, invitation).with_secret()
         file = server.folder.write(f"{OBSERVER_FOLDER}/address", f"{text}\n", is_secret=True)
         earlier = last_event(file.parent / EVENT_FILE, ["exit"])
         words = ["observe", f"@{file}", f"--state={file.parent}", "--log=json", *(server.observer or ())]
@@ -235,10 +235,7 @@ class _StoredPhases:
 def _entry(server: Server, address: RunAddress) -> str:
     """Return the argument with which the server's commands get into the run. Raises :class:`AtollError`."""
     folder = server.folder
-    invitation = None
-    if server.has_tickets:
-        file = folder.guest_invitation if folder.guest_invitation.exists() else folder.invitation
-        invitation = RunAddress.parse(read_address(f"@{file}")).invitation
+    invitation = folder.own_invitation(address.run_id, is_reading=True) if server.has_tickets else None
     text = RunAddress(address.run_id, address.peers, invitation).with_secret()
     return f"@{folder.write('planner-address', text, is_secret=True)}"
 

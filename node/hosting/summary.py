@@ -28,6 +28,7 @@ from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.watch.about import Recruiting
 from atoll.protocol.watch.page_texts import PageTexts
 from atoll.protocol.wire.address import Multiaddr, RunAddress, peer_of
+from atoll.protocol.wire.private_link import with_secret
 
 from .auditing import AuditStatus
 from .auto_tuning import TuningStatus
@@ -57,28 +58,40 @@ class Summary:
     traffic: str = ""
     """What the plan has said of the server's traffic."""
     audits: AuditStatus | None = None
+    shows_link: bool = True
+    """If not, the text names the file that holds a private link, because the output may be a service's log."""
 
     def fields(self, served: dict[str, Any]) -> dict[str, Any]:
         """Return the output of ``--json``, given that of the bootstrap peer."""
         address = served["address"]
         shown = PageTexts(self.folder.path, self.manifest, Recruiting(install=self.options.install)).shown
-        return served | {
-            "url": self._public_url(served.get("url")),
-            "install": install_command(shown.install, is_library=has_own_loop(self.manifest)),
-            "install_tested": install_command(shown.install, is_library=has_own_loop(self.manifest), is_tested=True),
-            "join": join_command(self.manifest, self._entry(address), is_data_shared=True),
-            "key": self.key and str(self.key),
-            "observer": not self.no_observer,
-            "disk": self.server and self.server.disk(has_observer=not self.no_observer).total,
-            "anchors": self.folder.is_delegated() or self.options.delegation is not None,
-            "pauses_on_divergence": self._pauses,
-            "tunes_itself": self.tuning is not None and self.tuning.is_active,
-            "until": self.tuning and self.tuning.until,
-            "auditor": self.audits and (self.audits.manifest.audit.auditor or None),
-            "observer_peer": self.audits and self.audits.observer,
-            "publish": self.options.publish,
-            "sign": self._signature(RunAddress.parse(address), served["peer"]),
-        }
+        url = self._public_url(served.get("url"))
+        link = self.folder.link.read()
+        private = {"link": with_secret(url, link.secret)} if url and link is not None else {}
+        entry = private.get("link") or self._entry(address)
+        return (
+            served
+            | private
+            | {
+                "url": url,
+                "install": install_command(shown.install, is_library=has_own_loop(self.manifest)),
+                "install_tested": install_command(
+                    shown.install, is_library=has_own_loop(self.manifest), is_tested=True
+                ),
+                "join": join_command(self.manifest, entry, is_data_shared=True),
+                "key": self.key and str(self.key),
+                "observer": not self.no_observer,
+                "disk": self.server and self.server.disk(has_observer=not self.no_observer).total,
+                "anchors": self.folder.is_delegated() or self.options.delegation is not None,
+                "pauses_on_divergence": self._pauses,
+                "tunes_itself": self.tuning is not None and self.tuning.is_active,
+                "until": self.tuning and self.tuning.until,
+                "auditor": self.audits and (self.audits.manifest.audit.auditor or None),
+                "observer_peer": self.audits and self.audits.observer,
+                "publish": self.options.publish,
+                "sign": self._signature(RunAddress.parse(address), served["peer"]),
+            }
+        )
 
     def _public_url(self, local: str | None) -> str | None:
         """Return the page's URL for others, given that for this machine."""
@@ -104,7 +117,7 @@ class Summary:
         closing = "Closing this terminal stops the server." if os.isatty(0) else "--verbose says more."
         blocks.append([closing if self._is_local else f"{self._firewall(fields)} {closing}"])
         join = self._short_join(fields)
-        online = f"Watch it at {fields['url']}" if fields["url"] else "It trains"
+        online = f"Watch it at {self._page(fields)}" if fields["url"] else "It trains"
         if not os.isatty(1) and fields["address"] not in join:  # Scripts search the output or a service's log for it.
             blocks.append([f"Address: {fields['address']}"])
         blocks.append(self._how_to_pass_atoll_on(fields))
@@ -117,10 +130,10 @@ class Summary:
         blocks = [
             [f"{run} is online. It trains with {self._needed} or more nodes."],
             [self._subject()],
-            ["Its web page:", fields["url"]] if fields["url"] else [],
+            ["Its web page:", self._page(fields)] if fields["url"] else [],
             self._from_home(fields["url"]),
             self._how_to_pass_atoll_on(fields),
-            ["Volunteers run:", *self._install(fields), fields["join"]],
+            ["Volunteers run:", *self._install(fields), self._full_join(fields)],
             *self._tasks(fields, is_brief=False),
             [self._precautions()],
         ]
@@ -129,7 +142,8 @@ class Summary:
         if os.isatty(0):
             blocks.append(self._how_to_keep_running())
         test = f"{self._firewall(fields)} To test that, on another machine:"
-        blocks += [[test, f"atoll doctor {self._entry(fields['address'])}"], self.key_lines()]
+        entry = shlex.quote(self._link(fields)) if "link" in fields else self._entry(fields["address"])
+        blocks += [[test, f"atoll doctor {entry}"], self.key_lines()]
         return [*paragraphs(blocks), ""]
 
     def _subject(self) -> str:
@@ -163,10 +177,23 @@ class Summary:
             return []
         return [archive_install_command(is_library=has_own_loop(self.manifest))]
 
+    def _link(self, fields: dict[str, Any]) -> str:
+        return str(fields["link"]) if self.shows_link else "LINK"
+
+    def _page(self, fields: dict[str, Any]) -> str:
+        if "link" not in fields:
+            return str(fields["url"])
+        return self._link(fields) if self.shows_link else f"the LINK in {self.folder.link.text}"
+
+    def _full_join(self, fields: dict[str, Any]) -> str:
+        if "link" not in fields:
+            return str(fields["join"])
+        return join_command(self.manifest, self._link(fields), is_data_shared=True)
+
     def _short_join(self, fields: dict[str, Any]) -> str:
         """Return the command with the page's URL, if volunteers can reach the page and need nothing else."""
-        if self.manifest.protocol < URL_PROTOCOL:
-            return str(fields["join"])
+        if self.manifest.protocol < URL_PROTOCOL or "link" in fields:
+            return self._full_join(fields)
         is_public = bool(fields["url"]) and urlsplit(fields["url"]).hostname == self.public.name.lower()
         # A router that gives the peers' port another number may do so with the page's too.
         ports = [Multiaddr.parse(text, listen=True).port for text in self.options.listen_addresses]
@@ -182,6 +209,8 @@ class Summary:
             return []
         host, _ = parse_endpoint(self.options.http_or_default)
         port = urlsplit(url).port
+        if self.folder.link.is_private:
+            return ["If the link fails at home, put this machine's local IP address into it."]
         if host not in _ALL_INTERFACES:
             return [f"If the URL fails at home, use http://{host}:{port}."]
         return [f"If the URL fails at home, use http://127.0.0.1:{port} here, or this machine's local IP address."]
@@ -220,7 +249,13 @@ class Summary:
             what = "To make an invitation:"
             if self.manifest.access.admit == "earned":
                 what = "Strangers wait in line. To invite your own nodes and your friends, who are trusted at once:"
-            blocks.append([what, f"atoll ticket issue {run} --key {self._key}"])
+            command = "issue"
+            if self.folder.link.is_private:
+                command = "new-link"
+                what = "Only those with the link can join or watch. If it leaks:"
+                if "link" not in fields:
+                    what = "This server has no valid link, so its page opens to nobody. To make a new one:"
+            blocks.append([what, f"atoll ticket {command} {run} --key {self._key}"])
         if fields["sign"]:
             blocks.append(["For the run to use this server, the owner signs:", fields["sign"]])
             if self.manifest.access.has_tickets and self.manifest.protocol < GRANTERS_PROTOCOL:
@@ -244,7 +279,7 @@ class Summary:
             if self.options.on_checkpoint:
                 lost += " and no --on-checkpoint"
             blocks.append([f"There is no observer, and so {lost}: {self.no_observer}."])
-        elif self.manifest.access.has_tickets and not self.folder.invitation.exists():
+        elif self.manifest.access.has_tickets and not self.folder.can_invite_observer:
             issue = f"atoll ticket issue {address} --key owner.key --label observer --expires 10y"
             blocks.append(["The observer waits for a ticket:", self._piped(issue, self.folder.invitation)])
         return blocks

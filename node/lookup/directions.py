@@ -17,6 +17,7 @@ from atoll.protocol.base.state_folder import later_host_folders, state_home
 from atoll.protocol.libp2p.peers import shortcuts
 from atoll.protocol.wire.address import Multiaddr, RunAddress, peer_of
 from atoll.protocol.wire.local_address import read_local_address
+from atoll.protocol.wire.private_link import Secret
 
 _MAX_BYTES = 1 << 15
 
@@ -26,17 +27,22 @@ class Directions(msgspec.Struct, frozen=True):
     """The URL through which this machine has joined the run."""
     shortcuts: tuple[str, ...] = ()
     """Multiaddresses with peer ids; see :mod:`atoll.protocol.libp2p.peers.shortcuts`."""
+    secret: Secret | None = None
+    """That of the link, if the page was given as one."""
 
 
-def remember(run: RunAddress, state: Path | None, page: str | None = None) -> None:
-    """Save this process's shortcuts to a run and its ``page``, or else the page that was saved before."""
+def remember(run: RunAddress, state: Path | None, page: str | None = None, secret: str | None = None) -> None:
+    """Save this process's shortcuts to a run, its ``page`` and its link, or else those that were saved before."""
     known = read(run, state)
     found = tuple(f"{address}/p2p/{peer}" for peer in run.peer_ids for address in shortcuts.to(peer))
-    directions = Directions(page or known.page, found or known.shortcuts)
+    directions = Directions(page or known.page, found or known.shortcuts, secret or known.secret)
     if directions != known:
         with contextlib.suppress(OSError, AtollError):  # The peer explains an unusable folder when it opens it.
             file = _file(run, state)
             file.parent.mkdir(parents=True, exist_ok=True)
+            if directions.secret is not None:
+                file.touch()
+                file.chmod(0o600)
             replace_file(file, msgspec.json.encode(directions))
 
 

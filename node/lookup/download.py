@@ -16,10 +16,11 @@ from atoll.node.hub.certificates import stale_variable, trust_advice
 from atoll.node.hub.login_limit import limit_logins
 from atoll.node.hub.proxy import accept_socks, proxies, proxy_error
 from atoll.node.hub.racing import race_addresses
-from atoll.protocol.base.errors import AddressError, NetworkError, PageDown
+from atoll.protocol.base.errors import AddressError, NetworkError, PageDown, PagePrivate
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.proxy_login import LoginRefused
 from atoll.protocol.libp2p.peers.http_proxy import ADVICE_ON_PORTS, HTTPS_PORT, is_local, refusal
+from atoll.protocol.wire.private_link import CHALLENGE
 from atoll.protocol.wire.ticket import without_secrets
 
 from .connection import Connection
@@ -29,7 +30,7 @@ MAX_REDIRECTS = 5
 _HEADERS = {"Accept": "application/json", "Accept-Encoding": "identity"}
 _FROM_INSIDE = (
     ". In the server's own home, give its local address, such as http://127.0.0.1:8080 or http://192.168.1.5:8080, "
-    "because many routers do not loop connections back"
+    "because many routers do not loop connections back. A link keeps its ending from the # on"
 )
 
 
@@ -77,6 +78,8 @@ def _follow(page: str, route: str, deadline: float, connection: Connection) -> b
         extensions = {"trace": connection.trace}
         with _client(url, deadline) as client, client.stream("GET", url, extensions=extensions) as response:
             if response.next_request is None:
+                if response.headers.get("www-authenticate") == CHALLENGE:
+                    raise PagePrivate(f"the run at {page} is private; ask the organiser for the link")
                 _check_status(page, response.status_code, connection)
                 return _body(response, deadline)
             target = response.next_request.url

@@ -33,9 +33,18 @@ class PageMemory:
             raise StateError(f"{self.file} is damaged; delete it to accept the run that {self._page} shows") from None
 
     def write(self, address: RunAddress) -> None:
+        self._write_private(self.file, address.with_secret())
+
+    def keep_link(self, link: str) -> Path:
+        """Store a link for a service, whose command line appears in logs, and return the file."""
+        file = self.file.with_suffix(".link").absolute()
+        self._write_private(file, link)
+        return file
+
+    def _write_private(self, file: Path, text: str) -> None:
         try:
-            self.file.parent.mkdir(parents=True, exist_ok=True)
-            self.file.touch(0o600)  # It may get an invitation.
-            replace_file(self.file, f"{address.with_secret()}\n".encode(), durable=True)
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.touch(0o600)
+            replace_file(file, f"{text}\n".encode(), durable=True)
         except OSError as error:
             raise folder_error(self._folder, error) from None

@@ -11,8 +11,9 @@ from typing import TypeVar
 import httpx2
 import msgspec
 
-from atoll.protocol.base.errors import AddressError, AtollError
+from atoll.protocol.base.errors import AddressError, AtollError, PagePrivate
 from atoll.protocol.wire.address import MAX_ADDRESS, Multiaddr, PageAddress, RunAddress
+from atoll.protocol.wire.private_link import new_request, open_answer, split_link
 from atoll.protocol.wire.succession import Succession
 from atoll.protocol.wire.ticket import without_secrets
 
@@ -46,7 +47,11 @@ class _OlderPage(msgspec.Struct):
 
 
 def page_url(text: str) -> str:
-    """Return the one spelling of a URL under which it is asked and remembered. Raises :class:`AddressError`."""
+    """Return the one spelling of a URL under which it is asked and remembered. Raises :class:`AddressError`.
+
+    The secret of a link is left out, so that messages can name the page.
+    """
+    text, _ = split_link(text)
     if "@" in text or without_secrets(text) != text:
         raise AddressError("the URL of a page can hold no password or invitation; give the full address (atoll:…)")
     malformed = AddressError(f"{text[:80]!r} is not a valid URL; expected one such as http://run.example.org:8080")
@@ -67,13 +72,20 @@ def is_protected(page: str) -> bool:
     return url.scheme == "https" or is_loopback(url)
 
 
-def ask(page: str) -> ShownRun:
-    """Return the run of a result of :func:`page_url`. Raises :class:`NetworkError`."""
+def ask(page: str, secret: str | None = None) -> ShownRun:
+    """Return the run of a result of :func:`page_url`. Raises :class:`NetworkError`.
+
+    With the ``secret`` of a link, only an answer that was sealed with it counts.
+    """
     deadline = time.monotonic() + ANSWER_WITHIN
     connection = Connection()
-    answer = _decoded(download(page, "api/address", deadline, connection), PageAddress)
-    if answer is None:
-        return _ask_older(page, deadline)
+    if secret is not None:
+        answer = _ask_by_link(page, secret, deadline, connection)
+    else:
+        plain = _decoded(download(page, "api/address", deadline, connection), PageAddress)
+        if plain is None:
+            return _ask_older(page, deadline)
+        answer = plain
     if answer.address is None and answer.admit == "list":
         raise AddressError(f"the run at {page} has an access list; ask the organiser for its full address (atoll:…)")
     if answer.address is None:
@@ -89,6 +101,21 @@ def ask(page: str) -> ShownRun:
         phase=answer.phase,
         succession=Succession.from_text(answer.succession or ""),
     )
+
+
+def _ask_by_link(page: str, secret: str, deadline: float, connection: Connection) -> PageAddress:
+    request = new_request(secret)
+    try:
+        sealed = download(page, f"api/link?request={request.hex()}", deadline, connection)
+    except PagePrivate:
+        raise PagePrivate(f"the link to {page} is wrong or has been replaced; ask the organiser for the link") from None
+    answer = _decoded(open_answer(secret, request, sealed or b""), PageAddress)
+    if answer is None:
+        raise AddressError(
+            f"the answer of {page} does not fit the link: another run is there now, or somebody on the way has "
+            "changed it; ask the organiser for the link"
+        )
+    return answer
 
 
 def _shortcut(page: httpx2.URL, listener: str | None, run: RunAddress) -> str | None:

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import shlex
 import time
 from pathlib import Path
 
 from atoll.node.monitor.command_warnings import print_warning
-from atoll.protocol.base.errors import NetworkError, PageDown, StateError, TicketRefused, UsageError
+from atoll.protocol.base.errors import NetworkError, PageDown, PagePrivate, StateError, TicketRefused, UsageError
 from atoll.protocol.base.state_folder import default_state, state_home
 from atoll.protocol.libp2p.peers import shortcuts
 from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.private_link import split_link
 
 from . import directions
+from .hosted_links import hosted_links
 from .memory import PageMemory
 from .page import ShownRun, ask, is_protected, page_url
 
@@ -26,10 +29,13 @@ def join(url: str, state: Path | None, timeout: float) -> RunAddress:
         UsageError: The page shows another run than before. A service is not restarted after this error.
         NetworkError: The page gives no address and none is remembered, or the run needs an invitation.
     """
-    page = page_url(url)
+    page, secret = page_url(url), split_link(url)[1]
     memory = PageMemory(page, state)
     known = memory.read()
-    shown = _wait_for(page, timeout) if known is None else _refreshed(page, known)
+    if known is not None and _may_fall_back(known, state, secret):
+        shown = _refreshed(page, known, secret)
+    else:
+        shown = _wait_for(page, timeout, secret)
     if known is not None and shown.address.run_id != known.run_id:
         file = shlex.quote(str(memory.file))
         to_switch = how_to_switch(memory, state)
@@ -40,7 +46,7 @@ def join(url: str, state: Path | None, timeout: float) -> RunAddress:
             f"{to_switch}. To stay in the old one, give @{file} in place of the URL"
         )
     # An invitation has only the public address, so a machine in the server's home needs these directions with it.
-    directions.remember(shown.address, state, page)
+    directions.remember(shown.address, state, page, secret)
     if shown.has_tickets and shown.address.invitation is None and not _may_have_badge(shown.address, state):
         raise TicketRefused(
             f"the run at {page} admits only peers with a ticket, and its page publishes no valid one; ask the "
@@ -53,15 +59,18 @@ def join(url: str, state: Path | None, timeout: float) -> RunAddress:
 
 def look_up(url: str, state: Path | None, *, is_signing: bool) -> RunAddress:
     """Return the address for a command that does not join. Nothing is stored. Raises :class:`NetworkError`."""
-    page = page_url(url)
+    page, secret = page_url(url), split_link(url)[1]
     known = remembered(page, state)
-    shown = ask_and_note(page) if known is None else _refreshed(page, known)
+    if known is not None and _may_fall_back(known, state, secret):
+        shown = _refreshed(page, known, secret)
+    else:
+        shown = ask_and_note(page, secret)
     address = shown.address
     if known is not None and address.run_id != known.run_id:
         print_warning(f"{_other_run(page, known, shown)}; this command uses the new one")
     if not is_signing:
         return address
-    if not is_protected(page):
+    if secret is None and not is_protected(page):
         print_warning(
             f"plain http does not prove that the run's servers are {', '.join(address.peer_ids)}; with the owner's "
             "key, prefer https or the full address"
@@ -77,12 +86,28 @@ def remembered(url: str, state: Path | None) -> RunAddress | None:
         return None
 
 
-def ask_and_note(page: str) -> ShownRun:
+def ask_and_note(page: str, secret: str | None = None) -> ShownRun:
     """Ask a page, and let this process dial the shortcut that it offers. Raises :class:`NetworkError`."""
-    shown = ask(page)
+    shown = _ask_as_organiser(page) if secret is None else ask(page, secret)
     if shown.shortcut is not None:
         shortcuts.add(shown.shortcut)
     return shown
+
+
+def _ask_as_organiser(page: str) -> ShownRun:
+    """Ask without a link. If the page is private, try those of this user's own servers, which reveals none of them."""
+    try:
+        return ask(page)
+    except PagePrivate:
+        for link in hosted_links():
+            with contextlib.suppress(PagePrivate):
+                return ask(page, link.secret)
+        raise
+
+
+def _may_fall_back(known: RunAddress, state: Path | None, secret: str | None) -> bool:
+    """Return whether a remembered run stands in for a failed answer. For a link, a link must have led to it."""
+    return secret is None or directions.read(known, state).secret is not None
 
 
 def _may_have_badge(address: RunAddress, state: Path | None) -> bool:
@@ -92,13 +117,13 @@ def _may_have_badge(address: RunAddress, state: Path | None) -> bool:
     return any(state_home().glob(f"*{default_state(address.run_id).name}/tickets-*"))
 
 
-def _wait_for(page: str, timeout: float) -> ShownRun:
+def _wait_for(page: str, timeout: float, secret: str | None) -> ShownRun:
     """Ask until the page answers, because a node may start before its server or its network."""
     deadline = time.monotonic() + timeout
     is_first_try = True
     while True:
         try:
-            return ask_and_note(page)
+            return ask_and_note(page, secret)
         except PageDown as error:
             if time.monotonic() + RETRY_EVERY > deadline:
                 raise
@@ -115,10 +140,10 @@ def how_to_switch(memory: PageMemory, state: Path | None) -> str:
     return f"run `rm {shlex.quote(str(memory.file))}` and start again"
 
 
-def _refreshed(page: str, known: RunAddress) -> ShownRun:
+def _refreshed(page: str, known: RunAddress, secret: str | None) -> ShownRun:
     """Return what a page shows now, completed by what it has shown before."""
     try:
-        shown = ask_and_note(page)
+        shown = ask_and_note(page, secret)
     except NetworkError as error:
         print_warning(f"continuing with run {known.run_id.hex()[:12]} as before, although {error}")
         return ShownRun(known)

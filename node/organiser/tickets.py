@@ -14,16 +14,19 @@ from pathlib import Path
 from typing import Any
 
 from atoll.node.monitor.run_client import RunClient
-from atoll.protocol.base.errors import NetworkError, UsageError
+from atoll.protocol.base.errors import NetworkError, PeerMisbehaved, TransportError, UsageError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.membership.admission import TicketAdmission, ticket_state
 from atoll.protocol.membership.names import fetch_names
 from atoll.protocol.membership.ticket_book import MAX_ENTRIES
 from atoll.protocol.pipeline.census import read_records
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.watch.link_keeper import link_issues, offer_link
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Signer, load_identity
+from atoll.protocol.wire.private_link import USES, PrivateLink, new_secret, with_secret
 from atoll.protocol.wire.ticket import LATEST, Entry, Invitation, Ticket, make_issue, make_revocation, public_secret
+from atoll.protocol.wire.transport import Transport
 
 from .drafts.protection import unchecked_speed
 from .drafts.unused_settings import unused_speed
@@ -46,6 +49,7 @@ class TicketOffice:
     """The names that the web page shows, by peer id."""
     lifetime: Callable[[], Awaitable[float]] | None = None
     """Returns the seconds for which a ticket lasts by default."""
+    transport: Transport | None = None
 
     async def issue(
         self, *, uses: int, seconds: float | None, label: str, speed: int = 1, is_public: bool = False
@@ -67,12 +71,7 @@ class TicketOffice:
         max_speed = self.manifest.most_speed
         if speed > max_speed:
             raise UsageError(f"--speed: a run with protocol {self.manifest.protocol} allows at most {max_speed}")
-        taken = sum(2 + self._entries_of(page.ticket) for page in self.admission.book.pages.values())
-        if taken + (2 * uses if is_public else uses) + 2 > MAX_ENTRIES:
-            raise UsageError(
-                f"a run's tickets and their uses are limited to {MAX_ENTRIES:,} entries, and {taken:,} are taken; "
-                "lower --uses, or start a new run"
-            )
+        self._check_room(2 * uses if is_public else uses, "lower --uses, or start a new run")
         if seconds is None:
             seconds = UNKNOWN_END if self.lifetime is None else await self.lifetime()
         run_id, now = self.manifest.run_id, self.admission.now()
@@ -84,6 +83,51 @@ class TicketOffice:
         await self._publish(make_issue(run_id, self.owner, invitation.ticket, int(now), label))
         text = RunAddress(run_id, self.address.peers, invitation).with_secret()
         return self._row(invitation.ticket.id) | {"invitation": text, "warnings": self._speed_warnings(speed)}
+
+    def _check_room(self, entries: int, remedy: str) -> None:
+        taken = sum(2 + self._entries_of(page.ticket) for page in self.admission.book.pages.values())
+        if taken + entries + 2 > MAX_ENTRIES:
+            raise UsageError(
+                f"a run's tickets and their uses are limited to {MAX_ENTRIES:,} entries, and {taken:,} are taken; "
+                f"{remedy}"
+            )
+
+    async def replace_link(self) -> dict[str, Any]:
+        """Revoke the tickets of the run's links, and give its servers a new link.
+
+        Closing the old ticket would not do: whoever has got it through the link could go on reading as a guest.
+
+        Returns:
+            The new ``links``, one for each server that has answered, the ``revoked`` rows, and ``warnings``.
+
+        Raises:
+            UsageError: Strangers can join the run anyway, or it has too many tickets.
+            NetworkError: No bootstrap peer took the link.
+        """
+        assert self.transport is not None
+        if self.manifest.access.admit != "ticket":
+            raise UsageError("strangers can join this run, so no link protects it; host a new one with --admit link")
+        self._check_room(USES, "start a new run")
+        run_id, earlier = self.manifest.run_id, link_issues(self.admission.book)
+        issued = max([int(self.admission.now()), *(issue.issued + 1 for issue in earlier)])
+        link = PrivateLink.sign(new_secret(), run_id, self.owner, self.address.peer_ids, issued)
+        valid = [issue.ticket.id for issue in earlier if self._row(issue.ticket.id)["state"] != "revoked"]
+        for ticket_id in valid:
+            self.admission.add(make_revocation(run_id, self.owner, ticket_id))
+        await self._publish(link.issue)
+
+        links, warnings = [], []
+        for server in self.address.peer_ids:
+            try:
+                held = await offer_link(self.transport, server, link)
+            except (TransportError, PeerMisbehaved) as error:
+                warnings.append(f"the server {server} gets the link from the others when it is back ({error})")
+                continue
+            if held.link == link:
+                links.append(with_secret(printable(held.url) or "http://PAGE", link.secret))
+        if not links:
+            raise NetworkError("any old link has ended, but no server took the new one; check that one runs, and retry")
+        return {"links": links, "revoked": list(map(self._row, valid)), "warnings": warnings}
 
     def _entries_of(self, ticket: Ticket | None) -> int:
         """Return the most entries that a ticket's uses can take. A public one's have a tenure beside each badge."""
@@ -204,8 +248,9 @@ async def open_office(
             )
         if manifest.access.steerable:
             address = (await client.phases(timeout)).newest.address(address)
+        lifetime = partial(ticket_lifetime, client, timeout)
         office = TicketOffice(
-            address, manifest, owner, admission, timeout, lifetime=partial(ticket_lifetime, client, timeout)
+            address, manifest, owner, admission, timeout, lifetime=lifetime, transport=client.transport
         )
         if len(address.peer_ids) > 1:
             await office.exchange()  # Joining has fetched the entries of only one.

@@ -47,7 +47,7 @@ def read_address(text: str, state: Path | None = None, *, is_signing: bool = Fal
     given = address.read_address(text)
     if not address.is_page_url(given):
         _find_nearby(given, text, state)
-        return given
+        return given if is_signing else _with_hosted_link(given, text)
     from atoll.node.lookup import resolver
 
     return resolver.look_up(given, state, is_signing=is_signing).with_secret()
@@ -66,7 +66,7 @@ def address_to_join(text: str, state: Path | None, timeout: float = 0.0, data: P
             if state is not None:
                 _check_outside(data, state)
             directions.remember(run, state)
-        return given
+        return _with_hosted_link(given, text)
     from atoll.node.lookup import resolver
 
     if state is not None:
@@ -81,17 +81,51 @@ def _find_nearby(given: str, text: str, state: Path | None) -> RunAddress | None
     """
     from atoll.node.lookup import directions
     from atoll.protocol.libp2p.peers import shortcuts
-    from atoll.protocol.wire.address import RunAddress, trim_address
+    from atoll.protocol.wire.address import RunAddress
 
     try:
         run = RunAddress.parse(given)
     except AtollError:  # The caller reports it.
         return None
-    trimmed = trim_address(text)
-    folders = [Path(trimmed[1:]).parent] if trimmed.startswith("@") else []
-    directions.add_hosted_shortcuts(run, folders)
+    directions.add_hosted_shortcuts(run, _folders_of(text))
     directions.add_saved_shortcuts(run, [] if state is None else [state])
     return run if any(map(shortcuts.to, run.peer_ids)) else None
+
+
+def _folders_of(text: str) -> list[Path]:
+    """Return the folder of ``@FILE``, which may be a server's."""
+    from atoll.protocol.wire.address import trim_address
+
+    trimmed = trim_address(text)
+    return [Path(trimmed[1:]).parent] if trimmed.startswith("@") else []
+
+
+def _with_hosted_link(given: str, text: str) -> str:
+    """Add the ticket of its link to the plain address of a private run that this user hosts here."""
+    from atoll.node.lookup.hosted_links import hosted_links
+    from atoll.protocol.wire.address import RunAddress
+
+    try:
+        run = RunAddress.parse(given)
+    except AtollError:  # The caller reports it.
+        return given
+    for link in hosted_links(_folders_of(text)) if run.invitation is None else ():
+        if link.is_for(run.run_id):
+            return RunAddress(run.run_id, run.peers, link.invitation(run.run_id)).with_secret()
+    return given
+
+
+def service_address(text: str, state: Path | None) -> str:
+    """Return the argument for the command line of a service. A link is put into a private file."""
+    from atoll.node.lookup.memory import PageMemory
+    from atoll.node.lookup.page import page_url
+    from atoll.protocol.wire.address import is_page_url, trim_address
+    from atoll.protocol.wire.private_link import split_link
+
+    given = trim_address(text)
+    if not is_page_url(given) or split_link(given)[1] is None:
+        return text
+    return f"@{PageMemory(page_url(given), state).keep_link(given)}"
 
 
 def joined_state(text: str) -> Path:

@@ -76,7 +76,7 @@ class ServerMoves:
         from atoll.node.lookup.page import page_url  # The HTTP client is slow to import.
         from atoll.node.lookup.resolver import ask_and_note
 
-        return ask_and_note(page_url(self.page)).address
+        return ask_and_note(page_url(self.page), directions.read(self.run, self.state).secret).address
 
     def _remember(self, shown: RunAddress) -> None:
         from atoll.node.lookup.memory import PageMemory

@@ -150,6 +150,10 @@ class PageDown(NetworkError):
     """A run's web page does not answer now, but may do so later."""
 
 
+class PagePrivate(AddressError):
+    """A run's web page answers only those who have its link."""
+
+
 class WrongRun(NetworkError):
     """The remote peer serves a different run from the one requested."""
 

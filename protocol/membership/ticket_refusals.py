@@ -41,7 +41,7 @@ def no_observers(manifest: Manifest) -> TicketRefused:
 def refusal_of(reason: Reason, manifest: Manifest, ticket: Ticket | None) -> TicketRefused:
     """Return the error that tells a user why this peer's ``ticket`` is refused, and what to do."""
     run = f"the run {manifest.name}"
-    fix = "ask the organiser for a new invitation"
+    fix = "ask the organiser for a new invitation or link"
     if ticket is None or reason == "missing":
         text = f"{run} admits only peers with a ticket, and none was given"
         fix = "use an invitation from its organiser in place of the run address (`atoll ticket issue` makes one)"

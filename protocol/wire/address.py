@@ -24,7 +24,7 @@ from atoll.protocol.base.errors import AddressError, UsageError, why_unreadable
 from atoll.protocol.base.printable import repair_text
 
 from .identity import is_peer_id, public_key_of
-from .ticket import Invitation
+from .ticket import Invitation, without_secrets
 from .transport import PeerId
 
 MAX_MULTIADDR = 256
@@ -240,8 +240,8 @@ class RunAddress:
             raise AddressError(f"run address: expected {form} or an invitation here, found a URL")
         if not text.startswith(SCHEME):
             raise AddressError(
-                f"run address: expected it to begin with {SCHEME!r}, found {text[:40]!r}; use the URL of the "
-                "run's page with its http:// or https://, the address that atoll bootstrap prints, or @FILE"
+                f"run address: expected it to begin with {SCHEME!r}, found {without_secrets(text)[:40]!r}; use the "
+                "URL of the run's page with its http:// or https://, the address that atoll bootstrap prints, or @FILE"
             )
         run, at, rest = text[len(SCHEME) :].partition("@")
         if not at:

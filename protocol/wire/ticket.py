@@ -43,6 +43,9 @@ LATEST = 253_402_300_799
 
 _PREFIX = "t1"
 _TOKEN = re.compile(rf"\+{_PREFIX}[A-Za-z0-9_-]{{16,}}")
+LINK_MARK = re.compile("(?:#|%23)key(?:=|%3D)", re.IGNORECASE)
+"""What precedes the secret of a private link. Some mail programs escape it, which would make it part of the path."""
+_LINK_SECRET = re.compile(rf"{LINK_MARK.pattern}\w+", re.IGNORECASE)
 _SECRET, _CHECKSUM = 32, 4
 
 Tag = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
@@ -329,5 +332,5 @@ def format_time(seconds: float) -> str:
 
 
 def without_secrets(text: str) -> str:
-    """Return ``text`` with the ticket removed from each invitation in it, for messages that quote a command line."""
-    return _TOKEN.sub("+…", text)
+    """Return ``text`` without the secrets of its invitations and links, for messages that quote a command line."""
+    return _LINK_SECRET.sub("#key=…", _TOKEN.sub("+…", text))

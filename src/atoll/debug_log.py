@@ -48,7 +48,7 @@ def _without_secrets(text: str) -> str:
     for name, value in os.environ.items():
         if _SECRET_VARIABLE.search(name) and len(value) >= _SHORTEST_SECRET:
             text = text.replace(value, "…")
-    if "+" in text:  # Each ticket follows one. The import is too heavy for the first line of every process.
+    if "+" in text or "key" in text:  # Each secret follows one. The import is too heavy for every first line.
         from .protocol.wire.ticket import without_secrets
 
         text = without_secrets(text)

@@ -36,6 +36,8 @@ def describe(parameter: Any) -> None:
     text = parameter.help or descriptions()[table][name]
     parameter.help = f"{text[0].upper()}{text[1:].rstrip('.')}. Sets {key}."
     parameter.metavar = "|".join(choices_of(key)) or None
+    if key == "access.admit":
+        parameter.metavar += "|link"
     if not isinstance(parameter.show_default, str):
         parameter.show_default = default_of(key) or False
 
@@ -64,4 +66,8 @@ LrOption = Annotated[
     option("--lr", "The optimizer's peak learning rate.", group=TRAINING, default="depends on what is trained"),
 ]
 ForceOption = Annotated[bool, option("--force", "Overwrite the file of --output.")]
-AdmitOption = Annotated[str | None, setting("--admit", "Who may join. With earned, strangers have to pass an audit.")]
+AdmitOption = Annotated[
+    str | None,
+    setting("--admit", "Who may join. With link, one private link admits friends. With earned, strangers are audited."),
+]
+LINK_WARNING = "a manifest has only tickets; to get the link, serve it with `atoll host --manifest FILE --admit link`"

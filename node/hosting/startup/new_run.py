@@ -18,7 +18,8 @@ from atoll.protocol.rules.signed_manifest import load_signed
 from atoll.protocol.sync.files import files_beside
 from atoll.protocol.watch.about import Recruiting
 from atoll.protocol.watch.page_texts import PageTexts
-from atoll.protocol.wire.address import Multiaddr, RunAddress
+from atoll.protocol.wire.address import Multiaddr, RunAddress, read_address
+from atoll.protocol.wire.private_link import split_link
 
 from .. import needs
 from .context import Host
@@ -75,8 +76,10 @@ def _join(host: Host, address: RunAddress, public: Multiaddr) -> None:
     is_skipped = host.options.skip_check or host.options.upnp or host.options.has_tunnel
     is_tested = not is_skipped and Multiaddr.parse(listen[0], listen=True).port == public.port
     tested = listen if is_tested else None
+    _, secret = split_link(read_address(host.given.call.join or ""))
     with temporary_folder("atoll-host-") as scratch:
-        peers = asyncio.run(copy_run(address, host.folder, scratch, tested, on_manifest, host.command_line.say))
+        copying = copy_run(address, host.folder, scratch, tested, on_manifest, host.command_line.say, secret)
+        peers = asyncio.run(copying)
     host.settings.options = replace(host.settings.options, peer=peers)
 
 

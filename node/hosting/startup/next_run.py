@@ -106,6 +106,7 @@ def with_earlier_options(given: HostOptions) -> HostOptions:
         earlier.check_next(load_signed(Path(given.call.manifest)))
     stored = folder.load()
     if folder.held_run(stored) is None:
+        given = _with_earlier_link(earlier, given)
         _check_admission(earlier, given)
     remembered = {} if stored is None else stored.options.by_name()
     options = earlier.settings.options.by_name()
@@ -184,7 +185,11 @@ def _say_who_follows(host: Host, manifest: Manifest, earlier: EarlierRun, replac
         getattr(host.options, name) != getattr(earlier.settings.options, name) for name in ("public_name", "http")
     ):
         print_warning("--public-name or --http has changed; `atoll node --follow` asks only the URL that it was given")
-    elif manifest.access.admit == "ticket":
+    elif earlier.folder.link.is_private and not _keeps_link(earlier.folder, host.folder):
+        print_warning("the earlier run's link does not lead to this one, so its followers need a new link or URL")
+    elif host.folder.link.is_private and not earlier.folder.link.is_private:
+        say(f"`atoll node --follow` leaves {runs} for this one once it is restarted with the link")
+    elif manifest.access.admit == "ticket" and not host.folder.link.is_private:
         say(f"`atoll node --follow` leaves {runs} for this one, and needs a new invitation to join it")
     else:
         say(f"`atoll node --follow` goes on from {runs} to this one")
@@ -197,16 +202,33 @@ def _say_who_follows(host: Host, manifest: Manifest, earlier: EarlierRun, replac
     say(f"You later resume this run with `{host.folder.start_command}`.")
 
 
+def _keeps_link(earlier: HostFolder, folder: HostFolder) -> bool:
+    before, now = earlier.link.read(), folder.link.read()
+    return before is not None and now is not None and before.secret == now.secret
+
+
 def _named(runs: list[bytes]) -> str:
     return " and ".join(f"run {run.hex()[:12]}" for run in runs)
+
+
+def _is_admission_chosen(given: HostOptions) -> bool:
+    return given.run.admit is not None or any("access.admit" in word for word in given.run.settings or ())
+
+
+def _with_earlier_link(earlier: EarlierRun, given: HostOptions) -> HostOptions:
+    """Let a private run be followed by a private one, unless the options or a signed manifest say otherwise."""
+    if not earlier.folder.link.is_private or _is_admission_chosen(given) or given.call.join is not None:
+        return given
+    if given.call.manifest is not None and load_signed(Path(given.call.manifest)).access.admit != "ticket":
+        return given
+    return replace(given, run=replace(given.run, admit="link"))
 
 
 def _check_admission(earlier: EarlierRun, given: HostOptions) -> None:
     """Keep a closed run from being followed by an open one by mistake, at a URL that many know."""
     admit = earlier.manifest.access.admit
     is_signed = given.call.manifest is not None or given.call.join is not None
-    is_chosen = given.run.admit is not None or any("access.admit" in word for word in given.run.settings or ())
-    if admit != "open" and not is_signed and not is_chosen:
+    if admit != "open" and not is_signed and not _is_admission_chosen(given):
         raise UsageError(f"the earlier run had --admit {admit}; repeat that, or give --admit open to let anybody join")
 
 

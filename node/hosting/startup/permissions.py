@@ -78,7 +78,7 @@ def set_up_tuning(host: Host, newest: Phase, key: Path | None) -> auto_tuning.Tu
 
     if key is not None and not host.options.peer:
         folder.invite_guest(newest.first, key)
-    has_invitation = folder.guest_invitation.exists() or folder.invitation.exists()
+    has_invitation = folder.guest_invitation.exists() or folder.can_invite_observer
     if status.is_active and not has_invitation:
         print_warning(
             "the server cannot tune the run until it has an invitation; start it once with --key, or save one from "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from atoll.node.data.apart import check_apart
 from atoll.node.monitor.command_warnings import print_warning
@@ -19,7 +19,7 @@ from .. import notifying
 from ..folder import HostFolder, Settings
 from ..options import HostOptions, local_paths
 from ..summary import Summary
-from . import observer_setup, permissions
+from . import observer_setup, permissions, privacy
 from .changed_data import check_data, warn_of_private_files
 from .context import CommandLine, Host
 from .new_run import create_run
@@ -49,6 +49,7 @@ def prepared(folder: HostFolder, given: HostOptions, command_line: CommandLine) 
     urls = None if given.call.notify is None else notifying.checked_urls(given.call.notify)
     with StateFolder(folder.path):
         host = _open(folder, given, command_line)
+        privacy.check_link_options(host)
         peer = None if host.is_new else folder.peer_id()
         public, local = check_server(host.options, before=host.settings.options, peer=peer)
         if host.is_new:
@@ -86,6 +87,7 @@ def _set_up(host: Host, public: Multiaddr) -> Summary:
     manifest = load_signed(host.folder.manifest)
     host.options.recruiting.check(manifest)
     key = permissions.owners_key(host, manifest)
+    privacy.keep_link(host, manifest, key)
     sign_succession(host, manifest, key)
     permissions.delegate(host, manifest, key, public)
     permissions.invite_strangers(host, manifest, key)
@@ -94,10 +96,12 @@ def _set_up(host: Host, public: Multiaddr) -> Summary:
     observer_setup.claim_repository(host, manifest, no_observer)
 
     newest = host.folder.newest_phase()
+    privacy.warn_of_shared_files(host, newest.manifest, public)
     tuning = permissions.set_up_tuning(host, newest, key)
     server = host.room.server_plan(RunSize.from_manifest(newest.manifest))
     observer_setup.set_prompts(host, newest.manifest, no_observer)
     observer_setup.record_epoch(host, newest.manifest)
     audits = observer_setup.audit_status(host, newest, no_observer, is_trial=host.options.is_trial(public))
     traffic = host.settings.traffic
-    return Summary(host.folder, manifest, public, key, host.options, no_observer, server, tuning, traffic, audits)
+    summary = Summary(host.folder, manifest, public, key, host.options, no_observer, server, tuning, traffic, audits)
+    return replace(summary, shows_link=privacy.may_print_link(host))

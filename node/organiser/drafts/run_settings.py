@@ -82,6 +82,8 @@ class RunSettings:
         values = {key: arguments[name] for name, key in FLAGS.items() if arguments.get(name) not in (None, [], ())}
         if values.get("model.from_scratch") is False:  # This flag has no negative form, so it was not given.
             del values["model.from_scratch"]
+        if values.get("access.admit") == "link":  # The server makes the link. To the manifest, it is a ticket.
+            values["access.admit"] = "ticket"
         for key, value in values.items():
             if key in _PATHS:
                 values[key] = as_list(value)

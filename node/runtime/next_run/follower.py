@@ -196,7 +196,7 @@ class Follower:
         position = self._position
         position.remove_old_weights()
         try:
-            shown = await aside(partial(resolver.ask_and_note, position.page))
+            shown = await aside(partial(resolver.ask_and_note, position.page, position.secret))
         except PageDown:  # That is usual between two runs.
             return
         except NetworkError as error:

@@ -15,6 +15,7 @@ from atoll.protocol.base.errors import AtollError, UsageError
 from atoll.protocol.base.state_folder import default_state
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.address import RunAddress, is_page_url, read_address
+from atoll.protocol.wire.private_link import split_link
 
 from ..session import MANIFEST_FILE
 from .run_files import hand_over
@@ -36,12 +37,14 @@ class Position:
         given = read_address(text)
         named = None if is_page_url(given) else RunAddress.parse(given)
         self.page = page_url(given) if named is None else _page_of(named, state)
+        self.secret = split_link(given)[1] if named is None else directions.read(named, state).secret
+        """That of the page's private link."""
         self._state = state
         self._memory = PageMemory(self.page, state)
         self.lineage_file = self._memory.file.with_suffix(".follow")
 
         stored = read_lineage(self.lineage_file)
-        self.address = self._memory.read() or named or resolver.join(self.page, state, timeout)
+        self.address = self._memory.read() or named or resolver.join(given, state, timeout)
         self.lineage = stored or Lineage((self.run,))
         if self.lineage.moving_to is not None:
             self._finish_move(RunAddress.parse(self.lineage.moving_to))
@@ -92,7 +95,7 @@ class Position:
     def refresh(self, shown: ShownRun) -> None:
         """Take the servers and the invitation that the page shows for the present run."""
         address = resolver.completed(self.page, self.address, shown).address
-        directions.remember(address, self._state, self.page)
+        directions.remember(address, self._state, self.page, self.secret)
         if address.with_secret() != self.address.with_secret():
             self._memory.write(address)
             self.address = address
@@ -112,7 +115,7 @@ class Position:
             old_weights = sorted({*self.lineage.old_weights, *weights_of(manifest)})
             self._keep(replace(self.lineage, old_weights=tuple(old_weights)))
         hand_over(old_folder, self.folder, left)
-        directions.remember(address, self._state, self.page)
+        directions.remember(address, self._state, self.page, self.secret)
         self._memory.write(address)
         self._keep(replace(self.lineage, moving_to=None))
 

@@ -48,7 +48,7 @@ def follow(tmp_path, monkeypatch, capsys):
     The last answer stays. An outcome of None is a node that runs until it is stopped.
     """
 
-    def ask(page):
+    def ask(page, secret):
         answer = answers.pop(0) if len(answers) > 1 else answers[0]
         if isinstance(answer, Exception):
             raise answer

@@ -1,0 +1,154 @@
+"""A server's private link: its files, and ``link/1``, over which it gets a new one (docs/spec/private-link.md)."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterable
+from pathlib import Path
+
+import msgspec
+
+from atoll.protocol.base.disk import replace_file
+from atoll.protocol.base.errors import AtollError, PeerMisbehaved, TransportError
+from atoll.protocol.membership.admission import TicketAdmission
+from atoll.protocol.membership.ticket_book import TicketBook
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.messages import decode, encode
+from atoll.protocol.wire.private_link import PrivateLink, is_of_link, split_link, with_secret
+from atoll.protocol.wire.requests import anybody, ask, serve_requests
+from atoll.protocol.wire.ticket import Issue
+from atoll.protocol.wire.transport import PeerId, Transport
+
+PROTOCOL = "link/1"
+MAX_BYTES = 4096
+TIMEOUT = 5.0
+
+
+def link_issues(book: TicketBook) -> list[Issue]:
+    """Return the notes of all links that a run has had."""
+    return [page.issue for page in book.pages.values() if page.issue is not None and is_of_link(page.issue)]
+
+
+class LinkFiles:
+    """The link in a server's state folder. Only the server's user can read the files."""
+
+    def __init__(self, folder: Path) -> None:
+        self.record = folder / "link.ticket"
+        """Holds the :class:`PrivateLink`. While it exists, even empty or damaged, the page is private."""
+        self.text = folder / "link"
+        """Holds the link as the organiser passes it on, once ``atoll host`` has worked out the page's URL."""
+
+    @property
+    def is_private(self) -> bool:
+        return os.path.lexists(self.record)
+
+    def read(self) -> PrivateLink | None:
+        try:
+            return decode(_start_of(self.record), PrivateLink)
+        except (OSError, PeerMisbehaved):
+            return None
+
+    def url(self) -> str:
+        """Return the page's URL without the secret, or an empty string."""
+        try:
+            return split_link(_start_of(self.text).decode().strip())[0]
+        except (OSError, ValueError, AtollError):
+            return ""
+
+    def write(self, link: PrivateLink | None) -> None:
+        """Store a link, or that there is none. Raises :class:`OSError`."""
+        _write_private(self.record, b"" if link is None else encode(link))
+        if url := self.url():
+            self.write_text(link, url)
+
+    def write_text(self, link: PrivateLink | None, url: str) -> None:
+        text = url if link is None else with_secret(url, link.secret)
+        _write_private(self.text, f"{text}\n".encode())
+
+
+def _start_of(file: Path) -> bytes:
+    with file.open("rb") as stream:
+        return stream.read(MAX_BYTES)
+
+
+def _write_private(file: Path, data: bytes) -> None:
+    file.touch(0o600)
+    replace_file(file, data, durable=True)
+
+
+class Held(msgspec.Struct, array_like=True, frozen=True):
+    """A server's reply."""
+
+    link: PrivateLink | None = None
+    url: str = ""
+
+
+async def offer_link(transport: Transport, server: PeerId, link: PrivateLink | None) -> Held:
+    """Offer a server a link, and return the one that it then has, if it tells. Raises :class:`TransportError`."""
+    return await ask(transport, server, PROTOCOL, encode([link]), Held, limit=MAX_BYTES, timeout=TIMEOUT)
+
+
+class LinkKeeper:
+    """Holds the newest link whose ticket has not been revoked."""
+
+    def __init__(self, transport: Transport, admission: TicketAdmission, manifest: Manifest, folder: Path) -> None:
+        self._transport = transport
+        self._admission = admission
+        self._manifest = manifest.first
+        self._files = LinkFiles(folder)
+        self._had_file = self._files.is_private
+        self._link: PrivateLink | None = None
+        self._stored = self._files.read()
+        self._consider(self._stored)
+
+    @property
+    def is_private(self) -> bool:
+        """Whether the run has ever had a link. Its tickets tell that to a server that has lost its files."""
+        return self._had_file or bool(link_issues(self._admission.book))
+
+    @property
+    def link(self) -> PrivateLink | None:
+        return None if self._link is None or self._has_ended(self._link) else self._link
+
+    def _has_ended(self, link: PrivateLink) -> bool:
+        return self._admission.book.why_ended(link.issue.ticket, self._admission.now()) is not None
+
+    def _consider(self, offered: PrivateLink | None) -> None:
+        if offered is None or not offered.is_genuine(self._manifest.run_id, self._manifest.owner):
+            return
+        is_newer = self.link is None or offered.issue.issued > self.link.issue.issued
+        if is_newer and not self._has_ended(offered):
+            self._link = offered
+            self._admission.add(offered.issue)
+
+    async def _store(self) -> None:
+        """A revoked link is erased, or the next run would bring it back. After a failure, the next call tries again."""
+        link = self.link
+        if link != self._stored:
+            with contextlib.suppress(OSError):
+                await self._transport.offload_writing(self._files.write, link)
+                self._stored = link
+
+    async def serve(self) -> None:
+        """Start answering. The link goes only to the run's servers, and to a peer that has just sent it."""
+
+        async def reply(peer: PeerId, request: tuple[PrivateLink | None]) -> bytes:
+            (offered,) = request
+            self._consider(offered)
+            await self._store()
+            has_sent_it = offered is not None and offered == self.link
+            if has_sent_it or self._admission.is_bootstrap(peer):
+                return encode(Held(self.link, self._files.url()))
+            return encode(Held())
+
+        kind = tuple[PrivateLink | None]
+        await serve_requests(self._transport, PROTOCOL, kind, reply, admits=anybody, limit=MAX_BYTES, timeout=TIMEOUT)
+
+    async def refresh(self, servers: Iterable[PeerId]) -> None:
+        """If this server has missed a new link, ask the others for it."""
+        for server in servers:
+            if self.is_private and self.link is None and server != self._transport.peer_id:
+                with contextlib.suppress(TransportError, PeerMisbehaved):
+                    self._consider((await offer_link(self._transport, server, None)).link)
+        await self._store()
