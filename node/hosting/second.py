@@ -18,7 +18,6 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES
 from atoll.protocol.sync.files import fetch_file
 from atoll.protocol.watch.about import Recruiting
-from atoll.protocol.watch.link_keeper import link_issues
 from atoll.protocol.watch.page_texts import PageTexts
 from atoll.protocol.wire.address import Multiaddr, RunAddress
 from atoll.protocol.wire.private_link import PrivateLink
@@ -63,7 +62,7 @@ async def copy_run(
         manifest = log.first
         _check_admission(log.newest.manifest, address, own)
         admission = transport.admission
-        issues = link_issues(admission.book) if isinstance(admission, TicketAdmission) else []
+        issues = admission.book.links if isinstance(admission, TicketAdmission) else []
         if issues:
             _copy_link(issues, address.run_id, secret, folder)
         if listen is not None:

@@ -17,7 +17,7 @@ from atoll.monitoring.audits import Audits, audits_of
 from atoll.monitoring.recruiting import unit_of
 from atoll.monitoring.view.model import LIVE
 from atoll.protocol.audit.book import auditor_of
-from atoll.protocol.base.errors import NetworkError, PeerMisbehaved, TransportError
+from atoll.protocol.base.errors import NetworkError, PeerMisbehaved, TicketRefused, TransportError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.membership.admission import refusal_of
 from atoll.protocol.membership.clock_skew import ClockWatch
@@ -149,13 +149,24 @@ class RunClient:
                 others.append(PeerId(record.peer))
                 self._transport.learn(others[-1], list(record.addresses))
         try:
-            manifest = await manifest_of(self._transport, self._address, timeout, others)
+            manifest = await manifest_of(self._transport, self._address_with(self.key), timeout, others)
+        except TicketRefused as error:
+            self._transport.admission.refuse(error)
+            raise
         except NetworkError as error:
             self._missing, self._not_before = str(error), self._transport.now() + AGAIN
             raise
         manifest.check_signature()
         self._manifest = manifest
         return manifest
+
+    def _address_with(self, owner: Signer | None) -> RunAddress:
+        """Return the address with a ticket that the owner signs for this process, or else with the given one."""
+        address = self._address
+        if owner is None:
+            return address
+        invitation = Invitation.issue(address.run_id, owner, address.peer_ids, uses=0, expires=LATEST)
+        return RunAddress(address.run_id, address.peers, invitation)
 
     async def phases(self, timeout: float, records: Sequence[Record] = ()) -> PhaseLog:
         """Fetch and verify the run's transitions and announcements. Later calls update the same log.
@@ -264,16 +275,13 @@ class RunClient:
         """Become a guest if the run has tickets. The owner signs a ticket that lasts as long as this process."""
         from atoll.protocol.joining.joined_run import Application
 
-        manifest, address = await self.manifest(timeout), self._address
-        invitation = address.invitation
-        if owner is not None:
-            if owner.peer_id != manifest.owner:
-                return  # The caller reports the wrong key.
-            invitation = Invitation.issue(address.run_id, owner, address.peer_ids, uses=0, expires=LATEST)
+        manifest = await self.manifest(timeout)
+        if owner is not None and owner.peer_id != manifest.owner:
+            return  # The caller reports the wrong key.
         if manifest.access.has_tickets:
             with contextlib.suppress(NetworkError):  # The phases say which bootstrap peers check tickets.
                 await self.phases(timeout)
-        await self._joined().show_ticket(Application(invitation, timeout))
+        await self._joined().show_ticket(Application(self._address_with(owner).invitation, timeout))
         self._has_ticket = True
 
     async def read(self, timeout: float) -> Snapshot:

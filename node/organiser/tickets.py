@@ -21,7 +21,7 @@ from atoll.protocol.membership.names import fetch_names
 from atoll.protocol.membership.ticket_book import MAX_ENTRIES
 from atoll.protocol.pipeline.census import read_records
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.watch.link_keeper import link_issues, offer_link
+from atoll.protocol.watch.link_keeper import offer_link
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Signer, load_identity
 from atoll.protocol.wire.private_link import USES, PrivateLink, new_secret, with_secret
@@ -108,7 +108,7 @@ class TicketOffice:
         if self.manifest.access.admit != "ticket":
             raise UsageError("strangers can join this run, so no link protects it; host a new one with --admit link")
         self._check_room(USES, "start a new run")
-        run_id, earlier = self.manifest.run_id, link_issues(self.admission.book)
+        run_id, earlier = self.manifest.run_id, self.admission.book.links
         issued = max([int(self.admission.now()), *(issue.issued + 1 for issue in earlier)])
         link = PrivateLink.sign(new_secret(), run_id, self.owner, self.address.peer_ids, issued)
         valid = [issue.ticket.id for issue in earlier if self._row(issue.ticket.id)["state"] != "revoked"]

@@ -73,6 +73,8 @@ READ_ONLY = frozenset(
     | {"results/1", "license/1", "prompts/1", "consent/1", "last-vote/1", "outlook/1", "link/1"}
 )
 """The services that a guest may use. Every other service needs a badge."""
+HIDDEN = frozenset({"phases/1", "audits/1", "audits/2"})
+"""The public services that a run with a link keeps from strangers. ``manifest/1`` tells them to show a ticket."""
 EVERY = 10.0
 """Seconds between two comparisons of our entries with those of a bootstrap peer and of one other peer."""
 FANOUT = 6
@@ -241,9 +243,16 @@ class TicketAdmission(Admission):
         return box != peer and self.book.admits(box, now)  # The nodes of a box share the badge of its first node.
 
     def allows(self, peer: PeerId, service: str) -> bool:
+        if service in HIDDEN and self.hides_run_from(peer):
+            return False
         if service in PUBLIC or self.admits(peer):
             return True
         return without_stage(service) in READ_ONLY and self._is_guest(peer)
+
+    def hides_run_from(self, peer: PeerId) -> bool:
+        # A former member or server must be able to learn that it was banned or removed.
+        was_in_run = self.book.has_any_badge(peer) or peer in self.servers.removed
+        return bool(self.book.links) and self.standing(peer) is Standing.APPLICANT and not was_in_run
 
     def standing(self, peer: PeerId) -> Standing | None:
         if self.admits(peer):
@@ -264,9 +273,12 @@ class TicketAdmission(Admission):
     async def open(
         self, peer: PeerId, protocol: str, timeout: float, connect: Callable[[], Awaitable[Stream]]
     ) -> Stream:
+        is_recent = self._transport.now() - self._introduced_at.get(peer, float("-inf")) < INTRODUCED_FOR
+        if protocol in HIDDEN and self.book.links and self.own_badge is None and not is_recent:
+            with contextlib.suppress(PeerUnreachable):  # A guest is known only where it has shown its claim.
+                await self.introduce(peer, timeout)
         if protocol in PUBLIC:
             return await connect()
-        is_recent = self._transport.now() - self._introduced_at.get(peer, float("-inf")) < INTRODUCED_FOR
         if not (is_recent and self.admits(peer)):
             await self.introduce(peer, timeout)
         return await super().open(peer, protocol, timeout, connect)

@@ -14,6 +14,7 @@ from blake3 import blake3
 
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.wire.messages import encode
+from atoll.protocol.wire.private_link import is_of_link
 from atoll.protocol.wire.ticket import Badge, Entry, Issue, Revocation, Tenure, Ticket, is_genuine, is_public, tag_of
 
 MAX_ENTRIES = 1 << 17
@@ -75,6 +76,8 @@ class TicketBook:
         """The page of each ticket id."""
         self.entries: dict[bytes, Entry] = {}
         """All entries by their hash."""
+        self.links: list[Issue] = []
+        """The notes of all private links that the run has had. One is enough to make it private for good."""
         self._xor = 0
         self._tickets_of: dict[str, dict[str, Ticket]] = {}
         """For each peer, the tickets of its badges by id."""
@@ -109,6 +112,8 @@ class TicketBook:
                 if page.issue is not None:
                     return False
                 page.issue = entry
+                if is_of_link(entry):
+                    self.links.append(entry)
             case Badge():
                 if not self._add_badge(entry):
                     return False
@@ -203,6 +208,9 @@ class TicketBook:
         return ticket.id in self._tickets_of.get(peer, ())
 
     is_seated = has_badge  # The released name.
+
+    def has_any_badge(self, peer: str) -> bool:
+        return bool(self._tickets_of.get(peer))
 
     def why_ended(self, ticket: Ticket, now: float) -> Reason | None:
         """Return why a ticket no longer counts at the Unix time ``now``, or None if it does."""

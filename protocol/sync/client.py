@@ -13,10 +13,12 @@ from atoll.protocol.base.errors import (
     NetworkError,
     PeerMisbehaved,
     PeerSlow,
+    TicketRefused,
     TransportError,
     WrongRun,
 )
 from atoll.protocol.base.printable import printable
+from atoll.protocol.membership.first_claim import show_first_claim
 from atoll.protocol.rules.manifest import MAX_MANIFEST, Manifest
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.messages import decode, encode
@@ -185,6 +187,17 @@ async def fetch_manifest(transport: Transport, peer: PeerId, run_id: bytes, *, t
     return data.data
 
 
+async def _fetch_as_guest(transport: Transport, peer: PeerId, run: RunAddress, timeout: float) -> bytes:
+    """Do :func:`fetch_manifest`, and show the address's ticket if a private run asks for that."""
+    try:
+        return await fetch_manifest(transport, peer, run.run_id, timeout=timeout)
+    except Declined as error:
+        if not error.is_missing:
+            raise
+    await show_first_claim(transport, peer, run, timeout)
+    return await fetch_manifest(transport, peer, run.run_id, timeout=timeout)
+
+
 async def manifest_of(transport: Transport, run: RunAddress, timeout: float, others: Sequence[PeerId] = ()) -> Manifest:
     """Fetch the signed manifest of a run from the first peer that serves it.
 
@@ -198,13 +211,16 @@ async def manifest_of(transport: Transport, run: RunAddress, timeout: float, oth
 
     Raises:
         WrongRun: All peers of the address serve another run.
+        TicketRefused: The run is private, and the address has no valid ticket.
         NetworkError: No peer served the manifest.
     """
     reasons: list[str] = []
     wrong: WrongRun | None = None
     for peer in sorted(run.peer_ids, key=lambda peer: peer not in transport.contacts()):  # One may be down.
         try:
-            return Manifest.from_toml(await fetch_manifest(transport, peer, run.run_id, timeout=min(timeout, 20.0)))
+            return Manifest.from_toml(await _fetch_as_guest(transport, peer, run, min(timeout, 20.0)))
+        except TicketRefused:
+            raise
         except WrongRun as error:
             wrong = error  # the next peer may still serve the right run
         except NetworkError as error:
@@ -212,7 +228,7 @@ async def manifest_of(transport: Transport, run: RunAddress, timeout: float, oth
     for peer in others:
         # The address does not vouch for these peers, so their errors say nothing about the run.
         with contextlib.suppress(AtollError):
-            return Manifest.from_toml(await fetch_manifest(transport, peer, run.run_id, timeout=min(timeout, 20.0)))
+            return Manifest.from_toml(await _fetch_as_guest(transport, peer, run, min(timeout, 20.0)))
     if wrong is not None and not reasons:
         raise wrong
     reasons += [str(wrong)] if wrong is not None else []
@@ -231,6 +247,6 @@ async def wait_for_manifest(transport: Transport, run: RunAddress, timeout: floa
         try:
             return await manifest_of(transport, run, timeout)
         except NetworkError as error:
-            if isinstance(error, WrongRun) or transport.now() + _MANIFEST_AGAIN >= deadline:
+            if isinstance(error, WrongRun | TicketRefused) or transport.now() + _MANIFEST_AGAIN >= deadline:
                 raise
         await asyncio.sleep(_MANIFEST_AGAIN)

@@ -482,16 +482,20 @@ def _data(data: bytes | None) -> Response:
     return Missing() if data is None else Data(data)
 
 
-def manifest_handler(toml: bytes) -> Callable[[Stream], Awaitable[None]]:
-    """Return a :data:`MANIFEST_PROTOCOL` handler that serves a signed manifest to any peer that asks."""
+def manifest_handler(
+    toml: bytes, is_hidden_from: Callable[[PeerId], bool] = lambda peer: False
+) -> Callable[[Stream], Awaitable[None]]:
+    """Return a :data:`MANIFEST_PROTOCOL` handler that serves a signed manifest."""
     frame = encode(Data(toml))
 
     async def reply(peer: PeerId, request: GetManifest) -> bytes:
-        return frame
+        return encode(Missing()) if is_hidden_from(peer) else frame
 
     return partial(answer_over, kind=GetManifest, reply=reply, limit=REQUEST_LIMIT, timeout=20.0)
 
 
 async def serve_manifest(transport: Transport, toml: bytes) -> None:
     """Start serving the run's signed manifest."""
-    await transport.serve(MANIFEST_PROTOCOL, manifest_handler(toml))
+    await transport.serve(
+        MANIFEST_PROTOCOL, manifest_handler(toml, lambda peer: transport.admission.hides_run_from(peer))
+    )

@@ -12,22 +12,15 @@ import msgspec
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import AtollError, PeerMisbehaved, TransportError
 from atoll.protocol.membership.admission import TicketAdmission
-from atoll.protocol.membership.ticket_book import TicketBook
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import decode, encode
-from atoll.protocol.wire.private_link import PrivateLink, is_of_link, split_link, with_secret
+from atoll.protocol.wire.private_link import PrivateLink, split_link, with_secret
 from atoll.protocol.wire.requests import anybody, ask, serve_requests
-from atoll.protocol.wire.ticket import Issue
 from atoll.protocol.wire.transport import PeerId, Transport
 
 PROTOCOL = "link/1"
 MAX_BYTES = 4096
 TIMEOUT = 5.0
-
-
-def link_issues(book: TicketBook) -> list[Issue]:
-    """Return the notes of all links that a run has had."""
-    return [page.issue for page in book.pages.values() if page.issue is not None and is_of_link(page.issue)]
 
 
 class LinkFiles:
@@ -105,7 +98,7 @@ class LinkKeeper:
     @property
     def is_private(self) -> bool:
         """Whether the run has ever had a link. Its tickets tell that to a server that has lost its files."""
-        return self._had_file or bool(link_issues(self._admission.book))
+        return self._had_file or bool(self._admission.book.links)
 
     @property
     def link(self) -> PrivateLink | None:

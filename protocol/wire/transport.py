@@ -215,6 +215,10 @@ class Admission:
         """Return whether the transport lets ``peer`` use a stream protocol or the DHT."""
         return service in PUBLIC or peer not in self.dismissed
 
+    def hides_run_from(self, peer: PeerId) -> bool:
+        """Return whether ``peer`` must show a ticket even for the run's settings, because the run has a link."""
+        return False
+
     def standing(self, peer: PeerId) -> Standing | None:
         """Return the standing of a peer that has no badge, or None to leave it to :meth:`Transport.guard`."""
         return None

@@ -158,8 +158,10 @@ async def read_audits(text: str, folder: Path, timeout: float, *, quiet: bool, k
     owner = None if key is None else load_identity(key)
     client = await RunClient.open(address, folder, timeout, quiet=quiet, shows_ticket=False)
     try:
+        if address.invitation is None:
+            client.key = owner  # A private run asks for a ticket before it gives its manifest.
         if owner is not None and owner.peer_id != (await client.manifest(timeout)).owner:
-            owner = None  # The default key may be that of another run.
+            owner = client.key = None  # The default key may be that of another run.
         if owner is not None or address.invitation is not None:
             await client.show_ticket(owner, timeout)
         manifest = (await client.phases(timeout)).newest.manifest

@@ -59,7 +59,8 @@ def test_earned_seats_are_recommended_and_accepted_only_where_audits_are_possibl
             assert run(["manifest", "sign", "run.toml", "--key", "owner.key"]) == 0
         return " ".join(" ".join(capsys.readouterr()).split())
 
-    assert "also as a majority; use --admit earned" in said("--data text")
+    assert "also as a majority; use --admit earned" in said("--preset demo")
+    assert "also as a majority; use --admit link" in said("--data text")  # Earned admission would share the files.
     earned = said("--data text --admit earned")
     assert "error" not in earned
     assert "as a majority" not in earned

@@ -122,7 +122,7 @@ def test_a_small_fine_tune_fits_a_screen_and_gets_no_useless_advice(say):
     rows = [line for line in hosted.replace(str(Path.cwd()), "").splitlines() if "reading the data" not in line]
     assert sum(math.ceil(len(row) / 80) for row in rows) <= 24, hosted
     assert "too small for enough nodes" in hosted
-    assert "use --admit ticket" in hosted
+    assert "use --admit link" in hosted
     assert "rehearsal: 10%" in hosted
     assert "held out and never trained" in hosted
     assert "--nodes 4" not in hosted
