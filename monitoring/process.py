@@ -100,8 +100,10 @@ async def serve(notify: Notify) -> None:
     board.view()  # Read the stored curves before the first viewer asks.
     async with _page(board, settings.listener, lambda: lock):
         while (line := await lines.readline()).endswith(b"\n"):
-            update = msgspec.json.decode(line, type=Update)
-            lock = update.lock
+            update = msgspec.json.decode(line, type=Update | Lock)
+            if isinstance(update, Lock):
+                lock = update
+                continue
             try:
                 board.apply(update)
             except sqlite3.Error as error:

@@ -181,7 +181,8 @@ class Watch:
             return
         await texts.serve(transport, is_watcher)
         if isinstance(transport.admission, TicketAdmission):
-            self._links = LinkKeeper(transport, transport.admission, manifest, folder)
+            on_change = partial(self._send_lock, sources)
+            self._links = LinkKeeper(transport, transport.admission, manifest, folder, on_change)
             await self._links.serve()
         await serve_disk(transport, folder, round_bytes(manifest), sources.disk_forecast)
         await serve_prompts(transport, signer, manifest, partial(replace_prompts, folder))
@@ -229,7 +230,6 @@ class Watch:
     def _pass_on(self, sources: Sources, poller: Poller, texts: PageTexts, update: Update) -> None:
         """Add what this peer knows to an update of the poller's, and send it to the monitor process."""
         update.run = self._describe(sources, poller.manifest, texts)
-        update.lock = self._lock(sources)
         update.lies = self._lies
         update.restorable = self._restorable
         update.full_disks = self._full_disks
@@ -245,6 +245,7 @@ class Watch:
         update.anchor = self._anchored_step(poller.manifest)
         if (relay := self._latest.get(("relay", 0))) is not None:
             update.relay = msgspec.convert(relay, RelayRow)
+        self._send_lock(sources)
         self._send(update)
 
     def _lock(self, sources: Sources) -> Lock | None:
@@ -256,6 +257,11 @@ class Watch:
         address = sources.current_address()
         servers = _granters(address, link.issue.ticket, sources.transport.admission) or address.peers
         return Lock(link.secret, RunAddress(address.run_id, servers, link.invitation(address.run_id)).with_secret())
+
+    def _send_lock(self, sources: Sources) -> None:
+        lock = self._lock(sources)
+        if lock is not None:
+            self._send(lock)
 
     def _describe(self, sources: Sources, manifest: Manifest, texts: PageTexts) -> RunInfo:
         if self._links is None or not self._links.is_private:
@@ -282,7 +288,7 @@ class Watch:
                 log("warning", source=SOURCE, message=f"the monitor failed to poll the run, and will retry: {error!r}")
                 await asyncio.sleep(30.0)
 
-    def _send(self, message: Settings | Update) -> None:
+    def _send(self, message: Settings | Update | Lock) -> None:
         if self._process is not None and self._process.writer.transport.get_write_buffer_size() < MAX_BACKLOG:
             self._process.send(message)
 

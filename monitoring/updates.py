@@ -112,7 +112,7 @@ class RunInfo(msgspec.Struct, frozen=True):
     """See :class:`atoll.protocol.wire.address.PageAddress`."""
 
 
-class Lock(msgspec.Struct, frozen=True):
+class Lock(msgspec.Struct, frozen=True, tag=True):
     """Closes the page of a private run. It is no part of :class:`RunInfo`, which viewers and loggers get."""
 
     secret: str | None = None
@@ -287,7 +287,7 @@ class AnnouncementRow(msgspec.Struct, frozen=True):
     time: float
 
 
-class Update(msgspec.Struct):
+class Update(msgspec.Struct, tag=True):
     """All peers that are present, and what is new since the previous update."""
 
     peers: list[PeerRow] = []
@@ -322,7 +322,6 @@ class Update(msgspec.Struct):
     outlook: Outlook | None = None
     """What that server expects, if it is another peer."""
     audits: Audits | None = None
-    lock: Lock | None = None
 
 
 class Notice(msgspec.Struct, frozen=True, omit_defaults=True):

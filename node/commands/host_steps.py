@@ -152,8 +152,7 @@ def _write_service(ready: ReadyHost, kind: str, terminal: _Terminal) -> None:
     blocks.append([f"{written.outcome} To start the server:", written.start])
     blocks.append(["It then prints the page's URL and the volunteers' commands:", written.logs])
     if summary.folder.link.is_private:
-        blocks.append(
-            ["The private link stays out of that log. To see it:", f"cat {shlex.quote(str(summary.folder.link.text))}"]
-        )
+        file = shlex.quote(str(summary.folder.link.text))
+        blocks.append(["The private link stays out of that log. To see it:", f"cat {file}"])
     blocks += windows_steps()
     terminal.show_result(fields, paragraphs(blocks))

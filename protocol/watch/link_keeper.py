@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import msgspec
@@ -83,9 +83,17 @@ async def offer_link(transport: Transport, server: PeerId, link: PrivateLink | N
 
 
 class LinkKeeper:
-    """Holds the newest link whose ticket has not been revoked."""
+    """Holds the newest link whose ticket has not been revoked. ``on_change`` is called before a change is stored."""
 
-    def __init__(self, transport: Transport, admission: TicketAdmission, manifest: Manifest, folder: Path) -> None:
+    def __init__(
+        self,
+        transport: Transport,
+        admission: TicketAdmission,
+        manifest: Manifest,
+        folder: Path,
+        on_change: Callable[[], None],
+    ) -> None:
+        self._on_change = on_change
         self._transport = transport
         self._admission = admission
         self._manifest = manifest.first
@@ -119,6 +127,7 @@ class LinkKeeper:
         """A revoked link is erased, or the next run would bring it back. After a failure, the next call tries again."""
         link = self.link
         if link != self._stored:
+            self._on_change()
             with contextlib.suppress(OSError):
                 await self._transport.offload_writing(self._files.write, link)
                 self._stored = link

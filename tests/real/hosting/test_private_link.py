@@ -162,9 +162,10 @@ def test_a_second_server_shares_the_link_and_catches_up_with_a_new_one(tmp_path)
         replaced = json.loads(machines.succeed("ticket", "new-link", link, "--key", key, "--json").stdout)
         assert (len(replaced["links"]), len(replaced["warnings"])) == (1, 1)
         secret = split_link(replaced["links"][0])[1]
-        second, shown = machines.host("second")
+        second, shown = machines.host("second", "--observer")
         assert shown == "LINK"  # A service starts it so, and its output is a log.
         second.wait("the new link", lambda: secret in (second.state / "link").read_text())
+        second.wait("its observer's badge", lambda: list(second.state.glob("observer/tickets-*")))
         stop(first)
         machines.succeed("status", f"@{second.state}/link")
         assert "has been replaced" in machines.command("status", its_link).stderr

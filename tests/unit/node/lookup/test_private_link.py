@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from atoll.__main__ import run
-from atoll.monitoring.updates import Lock, Update
+from atoll.monitoring.updates import Lock
 from atoll.monitoring.web import FILES, create_app
 from atoll.node.lookup.hosted_links import note_folder
 from atoll.node.monitor.command_warnings import begin_command
@@ -221,7 +221,7 @@ def test_the_example_of_the_specification_holds():
 def test_a_replaced_link_closes_the_page(tmp_path):
     with MonitorProcess(PRIVATE_RUN, tmp_path, lock=Lock(SECRET, INVITATION)) as monitor:
         assert get(monitor.url + "metrics", VIEWER)[0] == 200
-        monitor.send(Update([], lock=Lock()))
+        monitor.send(Lock())
         deadline = time.monotonic() + 60
         while get(monitor.url + "metrics", VIEWER)[0] != 401:
             assert time.monotonic() < deadline
