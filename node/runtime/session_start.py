@@ -164,7 +164,7 @@ class _Start:
         if first is None:
             await transport.wait_joined(timeout)
             async with naming_dropped_packets(address.peers):
-                first = await wait_for_manifest(transport, address, timeout)
+                first = await wait_for_manifest(transport, address, timeout, self.options.box_pass)
         transport.add_runs(chain.run_id for chain in first.chains)
         phases = PhaseLog(first, signer)
         if first.access.steerable:

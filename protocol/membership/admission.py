@@ -274,8 +274,8 @@ class TicketAdmission(Admission):
         self, peer: PeerId, protocol: str, timeout: float, connect: Callable[[], Awaitable[Stream]]
     ) -> Stream:
         is_recent = self._transport.now() - self._introduced_at.get(peer, float("-inf")) < INTRODUCED_FOR
-        if protocol in HIDDEN and self.book.links and self.own_badge is None and not is_recent:
-            with contextlib.suppress(PeerUnreachable):  # A guest is known only where it has shown its claim.
+        if protocol in HIDDEN and self.book.links and not is_recent:
+            with contextlib.suppress(PeerUnreachable):  # The peer may not know this one yet.
                 await self.introduce(peer, timeout)
         if protocol in PUBLIC:
             return await connect()

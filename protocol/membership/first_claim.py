@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from atoll.protocol.base.errors import TicketRefused
 from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.box import open_pass
 from atoll.protocol.wire.messages import encode
 from atoll.protocol.wire.private_link import PRIVATE
 from atoll.protocol.wire.requests import ask
@@ -20,13 +21,19 @@ _CAUSES: dict[Reason, str] = {
 }
 
 
-async def show_first_claim(transport: Transport, peer: PeerId, run: RunAddress, timeout: float) -> None:
-    """Become a guest of ``peer``. Raises :class:`TicketRefused` or :class:`TransportError`."""
-    reason: Reason | None = "missing"
-    if run.invitation is not None:
-        hello = Hello(None, make_claim(run.run_id, run.invitation, transport.peer_id), False, b"")
-        answer = await ask(transport, peer, PROTOCOL, encode(hello), Answer, limit=FRAME_LIMIT, timeout=timeout)
-        reason = answer.refusal
+async def show_first_claim(
+    transport: Transport, peer: PeerId, run: RunAddress, timeout: float, box_pass: bytes = b""
+) -> None:
+    """Become a guest of ``peer``. A further node of a box has no ticket, and shows its pass.
+
+    Raises:
+        TicketRefused: The peer does not accept that.
+        TransportError: It does not answer.
+    """
+    claim = None if run.invitation is None else make_claim(run.run_id, run.invitation, transport.peer_id)
+    shown = open_pass(run.run_id, transport.peer_id, box_pass) if claim is None else None
+    hello = encode(Hello(shown, claim, False, b""))
+    reason = (await ask(transport, peer, PROTOCOL, hello, Answer, limit=FRAME_LIMIT, timeout=timeout)).refusal
     if reason is not None:
         error = TicketRefused(f"{_CAUSES[reason]}, and {PRIVATE}" if reason in _CAUSES else PRIVATE)
         error.reason = reason

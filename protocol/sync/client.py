@@ -187,18 +187,22 @@ async def fetch_manifest(transport: Transport, peer: PeerId, run_id: bytes, *, t
     return data.data
 
 
-async def _fetch_as_guest(transport: Transport, peer: PeerId, run: RunAddress, timeout: float) -> bytes:
+async def _fetch_as_guest(
+    transport: Transport, peer: PeerId, run: RunAddress, timeout: float, box_pass: bytes
+) -> bytes:
     """Do :func:`fetch_manifest`, and show the address's ticket if a private run asks for that."""
     try:
         return await fetch_manifest(transport, peer, run.run_id, timeout=timeout)
     except Declined as error:
         if not error.is_missing:
             raise
-    await show_first_claim(transport, peer, run, timeout)
+    await show_first_claim(transport, peer, run, timeout, box_pass)
     return await fetch_manifest(transport, peer, run.run_id, timeout=timeout)
 
 
-async def manifest_of(transport: Transport, run: RunAddress, timeout: float, others: Sequence[PeerId] = ()) -> Manifest:
+async def manifest_of(
+    transport: Transport, run: RunAddress, timeout: float, others: Sequence[PeerId] = (), box_pass: bytes = b""
+) -> Manifest:
     """Fetch the signed manifest of a run from the first peer that serves it.
 
     The manifest must hash to the run id, so any peer is a safe source.
@@ -208,6 +212,7 @@ async def manifest_of(transport: Transport, run: RunAddress, timeout: float, oth
         run: The run's address, whose peers are tried first.
         timeout: Seconds to wait for each peer, capped at 20.
         others: Further peers to try.
+        box_pass: What a further node of a box shows to a private run.
 
     Raises:
         WrongRun: All peers of the address serve another run.
@@ -218,7 +223,7 @@ async def manifest_of(transport: Transport, run: RunAddress, timeout: float, oth
     wrong: WrongRun | None = None
     for peer in sorted(run.peer_ids, key=lambda peer: peer not in transport.contacts()):  # One may be down.
         try:
-            return Manifest.from_toml(await _fetch_as_guest(transport, peer, run, min(timeout, 20.0)))
+            return Manifest.from_toml(await _fetch_as_guest(transport, peer, run, min(timeout, 20.0), box_pass))
         except TicketRefused:
             raise
         except WrongRun as error:
@@ -228,14 +233,14 @@ async def manifest_of(transport: Transport, run: RunAddress, timeout: float, oth
     for peer in others:
         # The address does not vouch for these peers, so their errors say nothing about the run.
         with contextlib.suppress(AtollError):
-            return Manifest.from_toml(await _fetch_as_guest(transport, peer, run, min(timeout, 20.0)))
+            return Manifest.from_toml(await _fetch_as_guest(transport, peer, run, min(timeout, 20.0), box_pass))
     if wrong is not None and not reasons:
         raise wrong
     reasons += [str(wrong)] if wrong is not None else []
     raise NetworkError(f"no peer of the address gave the run's manifest: {'; '.join(reasons)}")
 
 
-async def wait_for_manifest(transport: Transport, run: RunAddress, timeout: float) -> Manifest:
+async def wait_for_manifest(transport: Transport, run: RunAddress, timeout: float, box_pass: bytes = b"") -> Manifest:
     """Repeat :func:`manifest_of` for ``timeout`` seconds, because a peer may be starting, slow or briefly cut off.
 
     Raises:
@@ -245,7 +250,7 @@ async def wait_for_manifest(transport: Transport, run: RunAddress, timeout: floa
     deadline = transport.now() + timeout
     while True:
         try:
-            return await manifest_of(transport, run, timeout)
+            return await manifest_of(transport, run, timeout, box_pass=box_pass)
         except NetworkError as error:
             if isinstance(error, WrongRun | TicketRefused) or transport.now() + _MANIFEST_AGAIN >= deadline:
                 raise

@@ -96,6 +96,16 @@ def test_two_boxes_without_open_ports_share_an_invitation_and_form_their_lane_ag
 
 
 @pytest.mark.long
+def test_the_further_node_of_a_box_gets_into_a_private_run_with_its_pass(tmp_path):
+    with place(tmp_path) as here:
+        run = Run(here, {"admit": "ticket"}, stages=2, rounds=2)
+        run.organise("ticket", "new-link")
+        box = run.start("a", run.organise("ticket", "issue")["invitation"])
+        assert box.ended(START) == 0, box.story()
+        assert second(box, "exit")[-1]["reason"] == "done"
+
+
+@pytest.mark.long
 def test_a_box_with_more_processes_than_stages_finishes_a_run_and_holds_the_model(tmp_path):
     with place(tmp_path) as here:
         run = Run(here, {}, stages=2, rounds=3)

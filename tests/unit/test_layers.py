@@ -130,7 +130,9 @@ MACHINE_ACCESS = {
         "monitoring/compute/server_traffic",
     ),
     "random": ("libp2p/", "sim/", "wire/transport"),
-    "secrets": ("libp2p/", "base/file_lock", "wire/identity", "wire/ticket", "wire/private_link", "monitoring/proxy_gate"),
+    "secrets": (
+        "libp2p/", "base/file_lock", "wire/identity", "wire/ticket", "wire/private_link", "monitoring/proxy_gate",
+    ),
     "uuid": (),
     "threading": (
         "storage/checkpoints", "storage/commit_log", "storage/anchor_proofs", "base/disk", "base/event_log",

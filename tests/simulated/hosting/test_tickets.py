@@ -10,7 +10,7 @@ import pytest
 
 from atoll.protocol.base.errors import NetworkError, PeerMisbehaved, TransportError
 from atoll.protocol.membership import lobby
-from atoll.protocol.membership.admission import EVERY
+from atoll.protocol.membership.admission import EVERY, HIDDEN
 from atoll.protocol.membership.ticket_exchange import PROTOCOL, Answer, Hello, receive, send
 from atoll.protocol.membership.ticket_guests import MORE_GUESTS
 from atoll.protocol.rules.commits import check_roster, verify_commit
@@ -19,13 +19,14 @@ from atoll.protocol.sync.messages import GetHeads, Heads
 from atoll.protocol.wire.control_messages import Heard
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import decode
+from atoll.protocol.wire.private_link import PrivateLink, new_secret
 from atoll.protocol.wire.ticket import Badge, make_claim
 from atoll.protocol.wire.transport import DHT_READ, DHT_WRITE
 from tests.support.patching import override
 
 from ... import churn
 from ..swarm import manifest
-from ..tickets import BOOTSTRAP, SECOND, TicketSwarm, with_tickets
+from ..tickets import BOOTSTRAP, OWNER, SECOND, TicketSwarm, with_tickets
 
 RUN = with_tickets(manifest(budget={"rounds": 10_000}))
 ROUND = 2.5
@@ -63,6 +64,27 @@ async def next_members(swarm):
 
 def reasons_logged(swarm, by):
     return {fields["reason"] for _, name, fields in swarm.named("refused") if name == by}
+
+
+def test_a_link_hides_the_run_from_strangers_while_its_members_go_on():
+    swarm = swarm_of("a", "b")
+
+    async def story():
+        assert await next_members(swarm) == {"a", "b"}
+        peers = [swarm.admissions[name] for name in ("bootstrap", "a")]
+        assert all(peer.allows("stranger", service) for peer in peers for service in HIDDEN)
+        link = PrivateLink.sign(new_secret(), RUN.run_id, OWNER, [BOOTSTRAP.peer_id], issued=1)
+        swarm.ends[link.issue.ticket.id] = float("inf")
+        peers[0].add(link.issue)
+        join(swarm, "friend", link.invitation(RUN.run_id))
+        await asyncio.sleep(3 * EVERY)
+        assert await next_members(swarm) == {"a", "b", "friend"}
+        assert peers[0].is_invited("sim-friend")
+        for peer in peers:
+            assert [peer.hides_run_from(other) for other in ("stranger", "sim-b")] == [True, False]
+            assert not any(peer.allows("stranger", service) for service in HIDDEN)
+
+    play(swarm, story)
 
 
 def test_each_bad_ticket_is_refused_with_its_reason_while_the_run_continues():
