@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import hmac
 import re
-import secrets
 import time
 from collections.abc import Awaitable, Callable
 from importlib import resources
@@ -129,7 +129,7 @@ def _check_viewer(request: Request, lock: Lock | None) -> None:
     if lock is None:
         return
     shown = request.headers.get("authorization", "").encode()
-    if lock.secret is None or not secrets.compare_digest(shown, f"Bearer {view_token(lock.secret)}".encode()):
+    if lock.secret is None or not hmac.compare_digest(shown, f"Bearer {view_token(lock.secret)}".encode()):
         raise _refusal()
 
 

@@ -31,7 +31,7 @@ from atoll.protocol.base.child_process import (
     tail,
 )
 from atoll.protocol.base.disk import temporary_folder
-from atoll.protocol.base.errors import AtollError, ResourceError
+from atoll.protocol.base.errors import AtollError, ResourceError, UsageError
 from atoll.protocol.base.process_limits import lower_priority
 from atoll.protocol.phases.log import FILE, FOLDER, PhaseLog
 from atoll.protocol.rules.phases import Phase
@@ -236,6 +236,8 @@ def _entry(server: Server, address: RunAddress) -> str:
     """Return the argument with which the server's commands get into the run. Raises :class:`AtollError`."""
     folder = server.folder
     invitation = folder.own_invitation(address.run_id, is_reading=True) if server.has_tickets else None
+    if server.has_tickets and invitation is None:
+        raise UsageError(f"the server has no invitation; save one as {folder.guest_invitation}")
     text = RunAddress(address.run_id, address.peers, invitation).with_secret()
     return f"@{folder.write('planner-address', text, is_secret=True)}"
 
