@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Iterator
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -20,6 +21,7 @@ from atoll.options import JsonOption, option
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.printable import printable, readable
 from atoll.protocol.base.units import human_bytes
+from atoll.protocol.sync.file_list import local_paths
 
 from .options.arguments import data_option, print_json
 from .options.hub_links import read_model, read_sources
@@ -27,6 +29,7 @@ from .options.model_options import ContextOption, ModelOption, TokenizerOption
 from .options.setting_flags import SettingFlags
 
 if TYPE_CHECKING:
+    from atoll.node.data.saved_text import Saved
     from atoll.node.data.survey import Survey
 
 LISTED = 20
@@ -103,6 +106,10 @@ def show(
     settings: Annotated[
         list[str] | None, option("--set", "Set a field of [data], such as data.overlong=drop.", "data.KEY=VALUE")
     ] = None,
+    save: Annotated[
+        Path | None,
+        option("--save", "Write the text that volunteers would get into this new folder.", "DIR", env=False),
+    ] = None,
 ) -> int:
     """Show which files a run would use and skip, how many documents they hold, and the first one.
 
@@ -116,10 +123,13 @@ def show(
 
       atoll data show chats.jsonl --model HuggingFaceTB/SmolLM2-135M-Instruct
 
+      atoll data show mail/ --save shared-text
+
       atoll data show reviews.csv --text-field review --json
     """
     from atoll.node.data.mixture import Epoch
-    from atoll.node.data.pinning import sharded_table, survey_of
+    from atoll.node.data.pinning import progress_watcher, sharded_table, survey_of
+    from atoll.node.data.saved_text import check_folder, save_text
     from atoll.node.data.tokens.tokenizer import load_tokenizer
     from atoll.node.models.data_config import DataConfig
     from atoll.node.organiser.drafts import data_checks as checks
@@ -145,6 +155,9 @@ def show(
         raise UsageError(f"{other[0]} does not change how data is read; --set takes only fields of [data] here")
     paths = given.values["data.path"]
     table = sharded_table(paths, val_data, given.values.get("data.text_field")) | given.data_fields()
+    if save is not None:
+        save = save.expanduser()
+        check_folder(save, local_paths(table.get("path"), table.get("val_path")))
     seen: dict[str, Any] = {}
     with reporting():
         if given.wants_bytes:
@@ -164,6 +177,7 @@ def show(
             survey = survey_of(config, None)
             folder = None
             context = 1
+        saved = None if save is None else save_text(survey.selection.files, save, progress_watcher())
     epoch = checks.measure_epoch(config, folder, context, survey.index) or Epoch(0)
     if seen:
         seen["epoch_tokens"] = epoch.tokens
@@ -172,8 +186,24 @@ def show(
     if json:
         warnings = [*checks.broken_rows(survey), *checks.survey_warnings(survey)]
         rest = {"warnings": warnings, "sources": checks.source_uses(epoch.tokens, epoch)}
-        print_json(_as_json(survey) | seen | rest)
+        print_json(_as_json(survey, saved.paths if saved else {}) | seen | rest)
         return 0
+    _print_files(survey)
+    typer.echo("\n".join(totals(survey)))
+    if config.weights:
+        sources = checks.source_lines(epoch.tokens, epoch)
+        typer.echo("\n".join(["shares, and epochs until a source is used up:", *sources]))
+    if seen:
+        print_view(seen, is_mixture=bool(config.weights))
+    elif survey.first is not None:
+        ellipsis = "…" if len(survey.first) > 1000 else ""
+        typer.echo(f"first document:\n{readable(survey.first[:1000])}{ellipsis}")
+    if saved is not None:
+        _print_saved(saved)
+    return 0
+
+
+def _print_files(survey: Survey) -> None:
     files, skipped = survey.selection.files, survey.selection.skipped
     for file in files[:LISTED]:
         details = [human_bytes(file.size)]
@@ -184,16 +214,12 @@ def show(
         typer.echo(printable(f"{'skipped':<11}{name}: {reason}"))
     if more := max(len(files) - LISTED, 0) + max(len(skipped) - LISTED, 0):
         typer.echo(f"… and {several(more, 'more file')}, which --json lists")
-    typer.echo("\n".join(totals(survey)))
-    if config.weights:
-        sources = checks.source_lines(epoch.tokens, epoch)
-        typer.echo("\n".join(["shares, and epochs until a source is used up:", *sources]))
-    if seen:
-        print_view(seen, is_mixture=bool(config.weights))
-    elif survey.first is not None:
-        ellipsis = "…" if len(survey.first) > 1000 else ""
-        typer.echo(f"first document:\n{readable(survey.first[:1000])}{ellipsis}")
-    return 0
+
+
+def _print_saved(saved: Saved) -> None:
+    typer.echo(printable(f"saved the text of {several(len(saved.paths), 'file')} in {saved.folder}"))
+    if saved.unsaved:
+        typer.echo(f"not saved: {several(len(saved.unsaved), 'file')} of token ids or on the Hub")
 
 
 def source_names(paths: list[str]) -> list[str]:
@@ -242,7 +268,7 @@ def reporting() -> Iterator[list[Survey]]:
         erase()
 
 
-def _as_json(survey: Survey) -> dict[str, Any]:
+def _as_json(survey: Survey, saved: dict[str, Path]) -> dict[str, Any]:
     from atoll.node.data.formats.documents import format_of
 
     files = [
@@ -251,6 +277,7 @@ def _as_json(survey: Survey) -> dict[str, Any]:
             "column": file.column or None,
             "bytes": file.size, "documents": (survey.documents or {}).get(file.name),
             "broken_rows": survey.broken.get(file.name, 0), "converted_from": file.original and str(file.original),
+            "losses": list(file.losses), "saved_as": str(saved[file.name]) if file.name in saved else None,
         }
         for file in survey.selection.files
     ]  # fmt: skip

@@ -28,6 +28,7 @@ class Candidate:
         is_titled: Whether its path names no split, whatever words it has.
         is_secret: Whether it plainly holds a key, a token or passwords.
         emptied: The unused columns of a converted sheet, whose cells ``path`` does not have.
+        losses: How the plain form differs from what the user sees in the original.
     """
 
     name: str
@@ -44,6 +45,7 @@ class Candidate:
     is_secret: bool = False
     emptied: Sequence[str] = ()
     nearest_root: str = ""
+    losses: Sequence[str] = ()
 
     @property
     def found_at(self) -> Path | None:

@@ -20,7 +20,7 @@ from atoll.protocol.sync.file_list import (
 )
 
 from .cache import disk_errors
-from .conversion.output import FORMER, SECOND, VERSION, Unreadable
+from .conversion.output import FORMER, SECOND, THIRD, VERSION, Unreadable
 from .conversion.store import WORKBOOK, convert, kind_of
 from .unused_columns import with_only
 
@@ -73,7 +73,7 @@ def locate_copy(
 
 
 def _keep_results(original: Path, wanted: Sequence[ListedFile]) -> None:
-    for version in (VERSION, SECOND, FORMER):
+    for version in (VERSION, THIRD, SECOND, FORMER):
         kind = kind_of(original, version) if original.exists() else None
         if kind is None:
             return

@@ -16,6 +16,7 @@ from atoll.protocol.base.units import several
 from .conversion.store import kind_of, version_for
 from .formats.documents import format_of
 from .formats.streams import Source, compression_of, detect_encoding, head_of, stamp_of
+from .mail_files import is_raw_mail
 from .own_files import listing
 
 _MAX_FILES = 1000
@@ -31,8 +32,6 @@ _MARKUP = re.compile(
     re.S,
 )
 _DIGIT = re.compile("[0-9]")
-_MAIL_HEADERS = re.compile(rb"(?:From .*+\n|\d++ *+\n)?((?:[\w-]++:.*+\n(?:[ \t].*+\n)*+)++)")
-"""Before them, a mailbox has its separator, and a message of Apple Mail has its length."""
 
 
 def markup_warnings(files: Sequence[Source], config: DataConfig) -> list[str]:
@@ -45,24 +44,17 @@ def _raw_mail_warnings(files: Sequence[Source], config: DataConfig) -> list[str]
     found = []
     for name, path, *_ in heapq.nlargest(_MAX_FILES, texts, key=lambda file: file.size or 0):
         with contextlib.suppress(DataError, OSError):  # Reading the file reports the fault.
-            if _is_raw_mail(name, path, stamp_of(path)):
+            if is_raw_mail(name, path):
                 found.append(name)
     if not found:
         return []
     fix = "unpack it if it is compressed, and name a message NAME.eml and a mailbox NAME.mbox"
     if not config.has_third_converters:
-        fix += ", in a new run with protocol 11"
+        fix += ", in a new run with protocol 12"
     return [
         f"the mail in {listing(found)} is trained as it is, with its addresses, attachments and quoted history; "
         f"to leave those out, {fix}"
     ]
-
-
-@functools.lru_cache(maxsize=1 << 14)
-def _is_raw_mail(name: str, path: Path, stamp: Hashable) -> bool:
-    headers = _MAIL_HEADERS.match(head_of(Source(name, path)))
-    names = set(re.findall(rb"(?m)^[\w-]+", headers[1].lower())) if headers else set()
-    return b"from" in names and bool(names & {b"message-id", b"received", b"mime-version"})
 
 
 def _tag_warnings(files: Sequence[Source], config: DataConfig) -> list[str]:
@@ -80,7 +72,7 @@ def _tag_warnings(files: Sequence[Source], config: DataConfig) -> list[str]:
     if not found:
         return []
     if has_converter:
-        fix = "a new run with protocol 11 reads their visible text"
+        fix = "a new run with protocol 12 reads their visible text"
     else:
         fix = "remove the markup, or give a page or a mail its usual suffix"
     return [

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+from collections import Counter
 from collections.abc import Collection, Hashable, Sequence
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
@@ -15,7 +16,7 @@ from atoll.protocol.base.units import several
 from atoll.protocol.sync.file_list import OnProgress
 
 from .candidates import Candidate, Selection
-from .conversion.output import SECOND, Unreadable
+from .conversion.output import SECOND, THIRD, Unreadable
 from .conversion.store import (
     CHAT_EXPORT,
     MAIL,
@@ -33,7 +34,8 @@ from .formats.columns import is_examples
 from .formats.documents import find_columns
 from .formats.streams import Source, stamp_of
 from .layout import MORE_SPLITS, words_of
-from .page_files import AS_SOURCE, files_of_pages, is_source
+from .mail_files import unused_mail_files
+from .page_files import AS_SOURCE, code_warnings, files_of_pages, files_of_sites, is_source
 from .secret_files import secret_within, why_secret
 from .unused_columns import reduce_sheet
 
@@ -43,6 +45,10 @@ WAY_OUT_OF_AN_EXPORT = (
 )
 LISTED = 5
 """The most files that one warning names."""
+_OUTDATED = {
+    SECOND: "atoll 0.9.0 did, which loses the rows or empty cells of tables and the words in ChatGPT's links",
+    THIRD: "atoll 0.10.0 did, which can keep hidden text, links and forwarded mail, and change numbers",
+}
 
 
 def prepare_own_files(
@@ -60,9 +66,14 @@ def prepare_own_files(
     kinds = {file.name: kind for file in originals if (kind := kind_of(_path(file), version))}
     exports = [file for file in selection.files if kinds.get(file.name) is CHAT_EXPORT]
     _skip_rest_of_exports(selection, exports, config, released_roots)
-    _skip_files_of_pages(selection, [file for file in selection.files if kinds.get(file.name) is PAGE])
+    if version > THIRD:
+        _skip_unused_mail(selection, [file for file in selection.files if kinds.get(file.name) in (MAIL, MAILBOX)])
+    pages = [file for file in selection.files if kinds.get(file.name) is PAGE]
+    _skip_files_of_pages(selection, pages, config)
     _convert_all(selection, kinds, config, on_progress)
     _skip_secrets(selection, config)
+    if not config.scripts:
+        selection.warnings += code_warnings(selection.files, set(map(_path, pages)))
     if config.has_second_converters and config.source != "private":
         _empty_unused_columns(selection, config)
     if exports:
@@ -138,8 +149,18 @@ def _skip_rest_of_exports(
         )
 
 
-def _skip_files_of_pages(selection: Selection, pages: Sequence[Candidate]) -> None:
+def _skip_unused_mail(selection: Selection, mail: Sequence[Candidate]) -> None:
+    reasons = unused_mail_files(selection.files, mail)
+    selection.skip(lambda file: reasons.get(file.name))
+    for reason in dict.fromkeys(reasons.values()):
+        names = [name for name in reasons if reasons[name] == reason]
+        selection.warnings.append(f"left out {several(len(names), 'file')} ({reason}): {listing(names)}")
+
+
+def _skip_files_of_pages(selection: Selection, pages: Sequence[Candidate], config: DataConfig) -> None:
     names = files_of_pages(selection.files, pages)
+    if config.has_fourth_converters and not config.scripts:
+        names |= files_of_sites(selection.files, pages)
     selection.skip(lambda file: "belongs to a web page" if file.name in names else None)
     if names:
         selection.warnings.append(
@@ -175,6 +196,9 @@ def _convert_all(selection: Selection, kinds: dict[str, Kind], config: DataConfi
     refusals = []
     outdated = []
     losses = []
+    mailboxes: Counter[str] = Counter()
+    labels: Counter[str] = Counter()
+    version = version_for(config)
     for file in selection.files:
         if file.name not in kinds:
             files.append(file)
@@ -182,7 +206,7 @@ def _convert_all(selection: Selection, kinds: dict[str, Kind], config: DataConfi
         on_progress(done, total)
         done += file.size
         try:
-            conversion = convert(_path(file), kinds[file.name], version_for(config))
+            conversion = convert(_path(file), kinds[file.name], version)
         except Unreadable as error:
             if file.is_named:
                 raise DataError(printable(f"{file.name} cannot be used: {error}")) from None
@@ -190,7 +214,12 @@ def _convert_all(selection: Selection, kinds: dict[str, Kind], config: DataConfi
             refusals.append(f"{file.name} ({error})")
             continue
         losses += [f"{file.name}: {loss}" for loss in conversion.losses]
-        if version_for(config) == SECOND and has_newer_text(_path(file), kinds[file.name], SECOND):
+        file.losses = conversion.losses
+        if conversion.labels:
+            is_alone = kinds[file.name] is MAIL
+            mailboxes[f"{_path(file).parent.name}/" if is_alone else file.name] += conversion.labels[""]
+            labels.update({label: count for label, count in conversion.labels.items() if label})
+        if version in _OUTDATED and has_newer_text(_path(file), kinds[file.name], version):
             outdated.append(file.name)
         del selection.found[file.name]
         parts = _plain_forms(file, kinds[file.name], conversion.parts)
@@ -205,11 +234,21 @@ def _convert_all(selection: Selection, kinds: dict[str, Kind], config: DataConfi
         selection.warnings.append(f"cannot convert {several(len(refusals), 'file')}: {listing(refusals)}")
     if losses:
         selection.warnings.append(listing(losses))
+    if mailboxes:
+        with_labels = f", with the labels {_counts(labels)}" if labels else ""
+        selection.warnings.append(
+            f"the messages that are used are in {_counts(mailboxes)}{with_labels}; if any of these is spam, trash or "
+            "drafts, export the mail again without it"
+        )
     if outdated:
         selection.warnings.append(
-            f"the run reads {listing(outdated)} as atoll 0.9.0 did, which loses the rows or empty cells of tables and "
-            "the words in ChatGPT's links; a new run with data.converters = 3 (protocol 11) keeps them"
+            f"the run reads {listing(outdated)} as {_OUTDATED[version]}; a new run with protocol 12 does not"
         )
+
+
+def _counts(counts: Counter[str]) -> str:
+    """List all names with their counts, because the one that matters may be the rarest."""
+    return ", ".join(f"{printable(name, 100)} ({counts[name]:,})" for name in sorted(counts))
 
 
 def _plain_forms(file: Candidate, kind: Kind, parts: dict[str, Path]) -> list[Candidate]:

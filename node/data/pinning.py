@@ -139,7 +139,7 @@ def data_table(
         config = DataConfig.from_table(sharded_table([], None, text_field) | rules)
         # They choose the converters. Whether they suit the other fields depends on the source that is found here.
         config = config.model_copy(update={key: (further or {}).get(key) for key in ("sampling", "converters")})
-        files = select(candidates, text_field, ", ".join(paths), config, on_progress=_watchers.get()[0]).files
+        files = select(candidates, text_field, ", ".join(paths), config, on_progress=progress_watcher()).files
         is_plain = all(f.split == "train" and format_of(f.name) == "text" and not compression_of(f.name) for f in files)
         is_small = sum(file.size for file in candidates) <= SMALL_TEXT
         if is_bytes and len(paths) == 1 and not (text_field or config.columns) and is_plain and is_small:
@@ -151,6 +151,11 @@ def data_table(
                 if is_same and not has_copies and all(_is_clean(f.data) for f in raw):
                     return {"source": "text", "path": paths[0]}
     return sharded_table(paths, val_data, text_field)
+
+
+def progress_watcher() -> OnProgress:
+    """Return what the enclosing :func:`watching` reports progress to."""
+    return _watchers.get()[0]
 
 
 def has_revised_files(paths: Sequence[str], version: int = SECOND) -> bool:
@@ -312,6 +317,11 @@ def _survey_as_before(config: DataConfig, tokenizer: Tokenizer, context: int | N
     as_before = config.model_copy(update={"converters": config.converters or 2})
 
     def released() -> Survey | None:
+        if expected is not None and config.has_fourth_converters and config.converters is None:
+            with contextlib.suppress(DataError):
+                found = survey_once(_survey, config.model_copy(update={"converters": 3}), tokenizer, context)
+                if found.index.digest() == expected:
+                    return found
         for release in RELEASES if paths and expected is not None else ():
             with as_released(paths, release), contextlib.suppress(DataError):
                 found = survey_once(_survey, as_before, tokenizer, context)

@@ -25,6 +25,7 @@ from .formats.documents import NoTextColumn, find_columns, format_of
 from .formats.saved import leftovers
 from .formats.streams import Source, detect_encoding, head_of, plain_name
 from .layout import MORE_SPLITS, SPLITS, Split, components, named_for_splits, words_of
+from .mail_files import DISCARDED, NOT_MAIL
 from .markup import markup_warnings
 from .own_files import NO_COLUMN, WAY_OUT_OF_AN_EXPORT, prepare_own_files
 
@@ -336,7 +337,7 @@ def check_all_used(
         # The shell names every part of an export for export/*, and a warning lists those.
         is_validation = str(given) in split_paths(config.val_path if config else None)
         is_expected = set(reasons.values()) == {"test split"}
-        is_expected |= NOT_CONVERSATIONS in reasons.values() and not is_validation
+        is_expected |= bool({NOT_CONVERSATIONS, DISCARDED, NOT_MAIL} & {*reasons.values()}) and not is_validation
         if own and len(reasons) == len(own) and not is_expected:
             files = Selection(skipped=reasons, found={file.name: file for file in candidates if file.name in reasons})
             way_out = _way_out(files, config or DataConfig(source="files")).replace("; specify", ", or specify", 1)

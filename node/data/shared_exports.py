@@ -1,7 +1,9 @@
-"""Finds the private files of chat exports in data that is already pinned, or that is taken whole as text."""
+"""Finds the private parts of mail and chat exports in data that is already pinned, or that is taken whole as text."""
 
 from __future__ import annotations
 
+import re
+import shlex
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
@@ -12,10 +14,12 @@ from atoll.protocol.base.units import several
 from atoll.protocol.sync.file_list import local_paths, parse_index, parse_text_list, portable_name
 
 from .candidates import Candidate
-from .conversion.store import CHAT_EXPORT, kind_of
+from .conversion.store import CHAT_EXPORT, is_converted_name, kind_of
 from .export_files import path_ends, rest_by_names, rest_of_exports
 from .own_files import listing
 from .selection import local_candidates
+
+_MAIL = re.compile(r"(?i)(\.eml(\.txt)?|(^|[/.])mbox(\.jsonl)?)$")
 
 
 def refuse_exports(root: Path, names: Collection[str]) -> None:
@@ -33,10 +37,53 @@ def refuse_exports(root: Path, names: Collection[str]) -> None:
 
 
 def export_warnings(config: DataConfig, pinned: bytes | None) -> list[str]:
-    """Return a warning if a run shares more of a chat export than its conversations. ``pinned`` is its file list."""
+    """Return warnings on what a run shares of mail and chat exports, and a new one would not. ``pinned`` lists it."""
     if pinned is None or config.source not in ("files", "text"):
         return []
     names = list(parse_text_list(pinned)) if config.source == "text" else [file.name for file in parse_index(pinned)]
+    return _mail_warnings(config, names) + _chat_warnings(config, names)
+
+
+def _mail_warnings(config: DataConfig, names: Sequence[str]) -> list[str]:
+    mail = [name for name in names if _MAIL.search(name)]
+    if not mail or config.has_fourth_converters:
+        return []
+    return [
+        f"this run may share spam, deleted mail, drafts, forwarded mail and private links from {listing(mail)}; "
+        f"everybody who can join the run can download them; read what is shared with `{_saving_command(config)}`, and "
+        "start a new run with protocol 12, which leaves them out"
+    ]
+
+
+def conversion_notes(config: DataConfig, pinned: bytes | None) -> list[str]:
+    """Return how to read the text of a run that shares converted files. ``pinned`` is its file list."""
+    if pinned is None or config.source != "files":
+        return []
+    if not any(is_converted_name(file.name) for file in parse_index(pinned)):
+        return []
+    command = _saving_command(config)
+    return [f"volunteers get the text of your documents; to check it for private parts, run `{command}`"]
+
+
+def _saving_command(config: DataConfig) -> str:
+    """Return the command that writes what a run shares of its local files."""
+    words = ["atoll", "data", "show", *map(str, local_paths(config.path))]
+    for path in local_paths(config.val_path):
+        words += ["--val-data", str(path)]
+    settings = {"text_field": config.text_field, "columns": config.columns, "scripts": config.scripts and "true"}
+    if not config.has_second_converters:
+        settings["sampling"] = "2"
+    elif not config.has_fourth_converters:
+        settings["converters"] = str(config.converters or 2)
+    for key, value in settings.items():
+        if value:
+            words += ["--set", f"data.{key}={value}"]
+    if not config.path:
+        words.insert(3, "PATH")
+    return printable(shlex.join([*words, "--save", "shared-text"]))
+
+
+def _chat_warnings(config: DataConfig, names: Sequence[str]) -> list[str]:
     try:
         private = _private_files(local_candidates(local_paths(config.path), local_paths(config.val_path)), names)
     except DataError:  # The data is not on this machine.

@@ -23,7 +23,7 @@ COLUMN_ROLES = (
 """What a column can be used as."""
 NEWEST_READER = 5
 """The ``data.reader`` of a new run."""
-NEWEST_CONVERTERS = 3
+NEWEST_CONVERTERS = 4
 """The ``data.converters`` of a new run that has files which they read differently."""
 MIX_MB = 1000
 """The default ``data.mix_mb``. Unpacked, so many megabytes of files fit into a node's default cache."""
@@ -114,8 +114,8 @@ class DataConfig(Table):
     """2 mixes many files in every round, holds out text from the whole corpus, and starts every sequence of plain text
     with the tokenizer's BOS. 3 also holds out at most a tenth of any file, and has the second converters."""
     converters: int | None = Field(default=None, ge=2, le=NEWEST_CONVERTERS)
-    """Which converters turn local documents into text. 2 is the default with sampling = 3. A new run gets 3 if it has
-    files of a kind that these read better, such as PDFs or a chat export."""
+    """Which converters turn local documents into text. 2 is the default with sampling = 3. A new run gets 4 if it has
+    files of a kind that these read better, such as PDFs, mail, web pages or a chat export."""
     mix_mb: int | None = Field(default=None, ge=1, le=1_000_000)
     """The most megabytes of a source's files that a node mixes at once. The default is 1000. A new run lowers it
     if its sources or epochs would otherwise cost too much disk space or traffic."""
@@ -242,6 +242,11 @@ class DataConfig(Table):
         if self.converters is None:
             return self.source == "private" and self.has_second_converters
         return self.converters >= 3
+
+    @property
+    def has_fourth_converters(self) -> bool:
+        """Whether the converters are newer than those of 0.10.0."""
+        return self.has_third_converters and self.converters != 3
 
     @property
     def mix_bytes(self) -> int | None:

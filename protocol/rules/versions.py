@@ -171,6 +171,7 @@ FEATURES: tuple[Feature, ...] = (
     Feature(10, "data", "too_small", is_any_value=True),
     Feature(11, "data", "converters", is_any_value=True),
     Feature(12, "data", "reader", above=4),
+    Feature(12, "data", "converters", above=3),
 )
 
 

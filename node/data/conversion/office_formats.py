@@ -1,6 +1,7 @@
 """Rewrites OpenDocument files and slides so that their text says what anydoc drops of their formatting.
 
-Raised text and the signs of symbol fonts are written out. Hidden text, hidden slides and speaker notes are removed.
+Raised text and the signs of symbol fonts are written out. Hidden text, hidden slides and speaker notes are removed,
+and charts become tables.
 """
 
 from __future__ import annotations
@@ -11,34 +12,48 @@ import zipfile
 from collections import Counter
 from pathlib import Path
 
+from .charts import replace_charts
 from .notation import LOWERED, RAISED, at_level, counted_in_font, is_private
+from .office_hidden import empty, hide_beside_slide, hide_in_open_document, size_of_slides
 from .office_xml import Element, attribute, parse_part, tag_of
-from .output import Unreadable, open_office_file
+from .output import THIRD, Unreadable, open_office_file
 
 _SLIDE = re.compile(r"ppt/slides/[^/]*\.xml")
 _MAX_ANCESTORS = 20
+MAX_PART = 128 << 20
+MAX_ELEMENTS = 2_000_000
+"""anydoc refuses an XML file with more bytes or elements, but only after it has been parsed and rewritten here."""
 _Properties = dict[str, str]
 
 
-def rewritten(path: Path, lost: Counter[str]) -> bytes:
+def rewritten(path: Path, lost: Counter[str], version: int) -> bytes:
     """Return the XML parts of a file as a new archive. Raises :class:`Unreadable`."""
     from lxml import etree
 
     result = io.BytesIO()
     with open_office_file(path) as archive, zipfile.ZipFile(result, "w") as copy:
         names = archive.namelist()
+        if version > THIRD:
+            _check_parts(archive)
         manifest = "META-INF/manifest.xml"
         if manifest in names and parse_part(archive, manifest).find(".//{*}encryption-data") is not None:
             raise Unreadable(f"it is encrypted; save it as {path.suffix} without a password")
+        slide_size = size_of_slides(archive) if version > THIRD else None
         for name in dict.fromkeys(names):
             if name == "content.xml":
                 root = parse_part(archive, name)
                 sheets = [parse_part(archive, "styles.xml")] if "styles.xml" in names else []
+                if version > THIRD:
+                    hide_in_open_document(root, sheets, _Styles([*sheets, root]).of, lost)
                 _rewrite_open_document(root, _Styles([*sheets, root]), lost)
                 copy.writestr(name, etree.tostring(root))
             elif _SLIDE.fullmatch(name):
                 root = parse_part(archive, name)
+                if version > THIRD:
+                    hide_beside_slide(root, slide_size, lost)
                 _rewrite_slide(root, lost)
+                if version > THIRD:
+                    replace_charts(root, archive, name, lost)
                 copy.writestr(name, etree.tostring(root))
             elif name.startswith("ppt/notesSlides/"):
                 lost["notes"] += name.endswith(".xml") and _has_notes(parse_part(archive, name))
@@ -47,23 +62,33 @@ def rewritten(path: Path, lost: Counter[str]) -> bytes:
     return result.getvalue()
 
 
+def _check_parts(archive: zipfile.ZipFile) -> None:
+    for entry in archive.infolist():
+        if entry.filename.endswith(".xml") and (entry.file_size > MAX_PART or _has_too_many_elements(archive, entry)):
+            raise Unreadable(
+                f"it has a part of more than {MAX_PART >> 20} MiB or {MAX_ELEMENTS:,} elements; divide it into "
+                "smaller files"
+            )
+
+
+def _has_too_many_elements(archive: zipfile.ZipFile, entry: zipfile.ZipInfo) -> bool:
+    with archive.open(entry) as part:
+        blocks = iter(lambda: part.read(1 << 20), b"")
+        return sum(block.count(b"<") - block.count(b"</") for block in blocks) > MAX_ELEMENTS
+
+
 def _has_notes(page: Element) -> bool:
     return any((run.findtext("{*}t") or "").strip() for run in page.iterfind(".//{*}r"))
-
-
-def _empty(element: Element) -> None:
-    element.text = None
-    del element[:]
 
 
 def _rewrite_slide(slide: Element, lost: Counter[str]) -> None:
     if slide.get("show") in ("0", "false"):
         lost["hidden"] += 1
         for shapes in slide.findall(".//{*}spTree"):
-            _empty(shapes)
+            empty(shapes)
     for properties in slide.findall(".//{*}cNvPr[@hidden='1']"):
         lost["hidden"] += 1
-        _empty(properties.getparent().getparent())
+        empty(properties.getparent().getparent())
     for run in slide.iterfind(".//{*}r"):
         text, form = run.find("{*}t"), run.find("{*}rPr")
         if text is None or form is None or not text.text:
@@ -119,12 +144,12 @@ def _rewrite_open_document(root: Element, styles: _Styles, lost: Counter[str]) -
         )
         if is_hidden or own.get("visibility") == "hidden":
             lost["hidden"] += 1
-            _empty(element)
+            empty(element)
         elif tag == "notes":
             lost["notes"] += any("".join(line.itertext()).strip() for line in element.iterfind(".//{*}p"))
-            _empty(element)
+            empty(element)
         elif tag in ("annotation", "tracked-changes"):
-            _empty(element)
+            empty(element)
         form = outer | own if tag in ("span", "a") else own if tag in ("p", "h") else {}
         element.text = shown(element.text, form)
         for child in element:

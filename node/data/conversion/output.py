@@ -7,10 +7,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-VERSION = 4
-"""The version of runs with ``data.converters = 3``. After its release, any other result needs a new version."""
+VERSION = 5
+"""The version of runs with ``data.converters = 4``. After its release, any other result needs a new version."""
+THIRD = 4
+"""The version of release 0.10.0. Its runs have pinned its results, so each converter must still give them exactly."""
 SECOND = 3
-"""The version of release 0.9.0. Its runs have pinned its results, so each converter must still give them exactly."""
+"""The version of release 0.9.0, of which the same holds."""
 FORMER = 2
 """The version of release 0.8.0, of which the same holds."""
 MAX_UNPACKED = 256_000_000
@@ -32,6 +34,8 @@ class Output:
     """The text of each sheet by its name. A file without sheets has the one part ""."""
     losses: list[str] = field(default_factory=list)
     """How the result differs from what the user sees in the original."""
+    labels: dict[str, int] = field(default_factory=dict)
+    """How many of the messages that are used have each label of Gmail. The label "" counts them all."""
 
 
 def check_size(size: int) -> None:

@@ -1,239 +1,274 @@
-"""Finds the few styles of a web page that change what its text says: hidden, raised, lowered and struck text."""
+"""Finds the few styles of a web page that change what its text says: hidden, raised, lowered and struck text.
+
+tinycss2 parses the style sheets, and cssselect2 matches their selectors. This module applies the cascade.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import re
-from collections.abc import Iterable, Iterator, Mapping
-from typing import NamedTuple
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
 from urllib.parse import unquote, urljoin
 
+import cssselect2
+import tinycss2
+
 from .office_xml import Element
+from .output import Unreadable
+from .page_media import suits_screen
 
 Style = dict[str, str]
-_SCREEN_WIDTH = 1280
-"""The pixels of the window in which a page is read."""
-_MAX_COMPARISONS = 5_000_000
-"""After so many comparisons of an element with a selector, only rules without ancestors count."""
-_MAX_RULES_OF_A_NAME = 200
-_MAX_STEPS = 30
-_DECLARATION = re.compile(
-    r"(?:^|;)\s*(display|visibility|vertical-align|text-decoration|white-space|list-style|font-family)"
-    r"(?:-line|-type)?\s*:([^;!]*)(!)?"
+Layer = tuple[str, ...]
+MAX_SHEET = 10_000_000
+"""The most characters of a style sheet, without its embedded pictures and fonts."""
+MAX_COMPARISONS = 20_000_000
+"""The most comparisons of an element with a part of a selector, for one page."""
+_MAX_NESTING = 30
+_PROPERTIES = re.compile(
+    r"(display|visibility|content-visibility|vertical-align|text-decoration|white-space|list-style|font-family"
+    r"|float|position|(?:margin|padding)(?:-left|-right|-inline(?:-start|-end)?)?)(?:-line|-type)?"
 )
-_PART = re.compile(
-    r"""(?P<name>^[a-zA-Z][\w-]*+|[.#](?:[\w-]|\\\W)++)|^\*"""
-    r"""|\[(?P<attribute>[\w-]++)(?:(?P<operator>[*^$~]?=)["']?(?P<value>[^"'\[\]]*+)["']?)?\]"""
-)
-_IMPORT = re.compile(r"""@import\s*+(?:url\(\s*+)?["']?([^"'()\s;]++)["']?\s*+\)?([^;{}@]*+);""")
-_NOT_AT_REST = re.compile(r"::|:(?:before|after|hover|focus|active|target)")
-_WIDTH = re.compile(r"\( ?(min|max)-width ?: ?([0-9]{1,6}(?:\.[0-9]+)?)(px|r?em) ?\)")
-_COMMENT = re.compile(r"/\*.*?(?:\*/|\Z)|<!--|-->", re.S)
-_HIDING = {"display": "none", "visibility": "hidden"}
+_EMBEDDED = re.compile(r"(?<=;base64,)[A-Za-z0-9+/=]++")
+_HIDING = {"display": ("none",), "visibility": ("hidden", "collapse"), "content-visibility": ("hidden",)}
+_EPUB_ATTRIBUTE = re.compile(r"\[\s*(epub|xml)\|")
 
 
 def is_hidden(style: Style) -> bool:
-    return any(style.get(name) == value for name, value in _HIDING.items())
+    return any(style.get(name) in values for name, values in _HIDING.items())
 
 
-def sheets_of(root: Element, location: str, stored: Mapping[str, str]) -> Iterator[str]:
-    """Yield the style sheets that a page at ``location`` uses on a screen, in their order.
-
-    ``stored`` has the sheets of the page's file by their unquoted addresses. Others there serve printers or frames.
-    """
-    unused = dict(stored)
-
-    def linked(address: str, base: str, depth: int) -> Iterator[str]:
-        with contextlib.suppress(ValueError):  # The address is malformed.
-            address = urljoin(base, address.strip())
-        yield from with_imports(unused.pop(unquote(address), ""), address, depth)
-
-    def with_imports(sheet: str, base: str, depth: int) -> Iterator[str]:
-        sheet = _COMMENT.sub("", sheet)
-        for address, media in _IMPORT.findall(sheet):
-            if depth < _MAX_STEPS and _suits_screen(media):
-                yield from linked(address, base, depth + 1)
-        yield sheet
-
-    for element in root.iter("style", "link"):
-        if not _suits_screen(element.get("media", "")) or next(element.iterancestors("template"), None) is not None:
-            continue
-        if element.tag == "style":
-            yield from with_imports(element.text or "", location, 0)
-        elif element.get("rel", "").lower().strip() == "stylesheet":
-            yield from linked(element.get("href", ""), location, 0)
-
-
-def _suits_screen(media: str) -> bool | None:
-    """Return whether a media query holds on a desktop's screen, or None if it asks for more than the width."""
-    answers = set()
-    for query in " ".join(media.lower().split()).removeprefix("only ").split(","):
-        conditions = {_holds(condition.strip()) for condition in query.split(" and ")}
-        answers.add(False if False in conditions else None if None in conditions else True)
-    return True if True in answers else None if None in answers else False
-
-
-def _holds(condition: str) -> bool | None:
-    if found := _WIDTH.fullmatch(condition):
-        pixels = float(found[2]) * (1 if found[3] == "px" else 16)
-        return pixels <= _SCREEN_WIDTH if found[1] == "min" else pixels >= _SCREEN_WIDTH
-    return {"": True, "all": True, "screen": True, "print": False}.get(condition.removeprefix("only "))
-
-
-class _Step(NamedTuple):
-    """What a selector asks of one element."""
-
-    names: frozenset[str]
-    """Its tag, classes, id and attributes, as in ``p``, ``.note``, ``#top`` and ``[lang``."""
-    values: tuple[tuple[str, str, str], ...]
-    """Each has an attribute, an operator and a text."""
-    is_parent: bool
-    """Whether the element must be the parent, and not just an ancestor, of the one that it encloses."""
+def is_set_apart(style: Style) -> bool:
+    """Return whether an element on a line is moved away from its neighbours, as a number in the margin is."""
+    if style.get("float") in ("left", "right") or style.get("position") in ("absolute", "fixed"):
+        return True
+    gaps = (value for name, value in style.items() if name.startswith(("margin", "padding")))
+    return any(re.match(r"[0.]*[1-9]", value) for value in gaps)
 
 
 class _Rule(NamedTuple):
-    rank: tuple[int, ...]
-    """Of two rules, that with the higher rank wins: by importance, ids, classes, tags and position."""
-    steps: tuple[_Step, ...]
-    """The element itself, and then its ancestors."""
+    layer: Layer
+    is_important: bool
+    is_certain: bool
+    """False if it depends on a condition that cannot be decided here, such as the size of a container."""
     style: Style
 
 
+class _Import(NamedTuple):
+    address: str
+    layer: Layer
+
+
+class _Sheet:
+    """The rules of a style sheet that set a property of interest, and its layers and imports in their order."""
+
+    def __init__(self, text: str) -> None:
+        text = _EMBEDDED.sub("", text)
+        if len(text) > MAX_SHEET:
+            raise Unreadable(f"it has a style sheet of more than {MAX_SHEET // 1_000_000} MB; copy its text instead")
+        self.matcher = cssselect2.Matcher()
+        self.outline: list[Layer | _Import] = []
+        self._read(tinycss2.parse_stylesheet(text), "", (), True, 0)
+
+    def _read(self, nodes: list[Any], selectors: str, layer: Layer, is_certain: bool, depth: int) -> None:
+        if depth > _MAX_NESTING:
+            raise Unreadable(f"its styles are nested more than {_MAX_NESTING} deep; copy its text into a .txt file")
+        for is_important in (False, True) if selectors else ():
+            if style := _declared(nodes, is_important):
+                self._add(selectors, _Rule(layer, is_important, is_certain, style))
+        for node in nodes:
+            if node.type not in ("qualified-rule", "at-rule"):
+                continue
+            head = tinycss2.serialize(token for token in node.prelude if token.type != "comment").strip()
+            inner = tinycss2.parse_blocks_contents(node.content or [])
+            if node.type == "qualified-rule":
+                self._read(inner, _nested(node.prelude, selectors) if selectors else head, layer, is_certain, depth + 1)
+            elif node.lower_at_keyword == "import":
+                self._import(node.prelude)
+            elif node.lower_at_keyword == "layer":
+                names = [self._layer(name) for name in head.split(",")]
+                self.outline += [layer + name for name in names]
+                self._read(inner, selectors, layer + names[0], is_certain, depth + 1)
+            elif (applies := _applies(node.lower_at_keyword, head)) is not False:
+                self._read(inner, selectors, layer, is_certain and bool(applies), depth + 1)
+
+    def _layer(self, name: str) -> Layer:
+        return tuple(name.strip().split(".")) if name.strip() else (f"unnamed {id(self)} {len(self.outline)}",)
+
+    def _add(self, selectors: str, rule: _Rule) -> None:
+        for tokens in _split_at_commas(tinycss2.parse_component_value_list(_EPUB_ATTRIBUTE.sub(r"[\1\\:", selectors))):
+            with contextlib.suppress(cssselect2.SelectorError):  # Such as a pseudo-class of one browser.
+                for selector in cssselect2.compile_selector_list(tokens):
+                    if selector.pseudo_element is None:
+                        selector.test = functools.partial(_counted, selector.test)
+                        self.matcher.add_selector(selector, rule)
+
+    def _import(self, prelude: list[Any]) -> None:
+        tokens = [token for token in prelude if token.type not in ("whitespace", "comment")]
+        if not tokens:
+            return
+        target, *rest = tokens
+        if target.type == "function":
+            target = next((token for token in target.arguments if token.type == "string"), target)
+        conditions = " ".join(token.serialize() for token in rest)
+        layer = re.match(r"layer(?:\((.*?)\))?", conditions)
+        if target.type in ("string", "url") and suits_screen(conditions[layer.end() if layer else 0 :]):
+            self.outline.append(_Import(target.value, self._layer(layer[1] or "") if layer else ()))
+
+
+@functools.lru_cache(maxsize=64)
+def _parsed(text: str) -> _Sheet:
+    """The chapters of a book and the pages of a site share their sheets."""
+    return _Sheet(text)
+
+
+def _applies(keyword: str, condition: str) -> bool | None:
+    """Return whether the content of an at-rule applies, or None if that is unknown."""
+    if keyword == "media":
+        return suits_screen(condition)
+    if keyword == "supports":  # A current browser has what pages ask for, unless they look for another browser.
+        return None if re.search(r"-(?:ms|moz)-|-webkit-touch", condition) else not condition.lower().startswith("not")
+    return None if keyword in ("container", "scope") else False
+
+
+def _split_at_commas(tokens: list[Any]) -> list[list[Any]]:
+    parts: list[list[Any]] = [[]]
+    for token in tokens:
+        if token == ",":
+            parts.append([])
+        elif token.type != "comment":
+            parts[-1].append(token)
+    return parts
+
+
+def _nested(prelude: list[Any], outer: str) -> str:
+    """Return the selectors of a rule within another one."""
+    selectors = [tinycss2.serialize(tokens) for tokens in _split_at_commas(prelude)]
+    joined = ",".join(selector if "&" in selector else f"& {selector}" for selector in selectors)
+    if joined.count("&") * len(outer) > 100_000:
+        raise Unreadable("its nested styles have too many selectors; copy its text into a .txt file")
+    return joined.replace("&", f":is({outer})")
+
+
+def _declared(nodes: list[Any], is_important: bool) -> Style:
+    style = {}
+    for node in nodes:
+        if node.type == "declaration" and node.important == is_important:
+            name = _PROPERTIES.fullmatch(node.lower_name)
+            if name is not None:
+                value = tinycss2.serialize(token for token in node.value if token.type != "comment").strip().lower()
+                # Of "margin: 0 4px", only the horizontal part separates words.
+                style[name[1]] = (value.split()[1:] or [value])[0] if name[1] in ("margin", "padding") else value
+    return style
+
+
+@functools.lru_cache(maxsize=4096)
+def _own_styles(attribute: str) -> tuple[Style, Style]:
+    """Return the normal and the important declarations of a ``style`` attribute."""
+    nodes = tinycss2.parse_blocks_contents(_EMBEDDED.sub("", attribute))
+    return _declared(nodes, False), _declared(nodes, True)
+
+
+def _counted(test: Any, node: _Node) -> bool:
+    node.count(1)
+    return test(node)
+
+
+class _Node(cssselect2.ElementWrapper):  # type: ignore[misc]
+    """Counts the steps of selectors. One such as ``a a a a a b`` takes exponential time on a deep page."""
+
+    def __init__(self, element: Element, parent: _Node | None, *rest: Any, **named: Any) -> None:
+        super().__init__(element, parent, *rest, **named)
+        self._steps: list[int] = parent._steps if parent else [0]
+        self.count(1)
+
+    def count(self, steps: int) -> None:
+        self._steps[0] += steps
+        if self._steps[0] > MAX_COMPARISONS:
+            raise Unreadable("its styles take too long to apply; divide it, or copy its text into a .txt file")
+
+    def _chain(self, link: str) -> Iterator[_Node]:
+        node = self
+        while (node := getattr(node, link)) is not None:
+            self.count(1)
+            yield node
+
+    @property
+    def ancestors(self) -> Iterator[_Node]:
+        return self._chain("parent")
+
+    @property
+    def previous_siblings(self) -> Iterator[_Node]:
+        return self._chain("previous")
+
+
 class PageStyles:
-    """The rules of style sheets that select by names, attributes and ancestors. In doubt, an element is visible."""
+    """The styles of the elements of a page on a desktop's screen. In doubt, an element is visible.
 
-    def __init__(self, sheets: Iterable[str] = ()) -> None:
-        self._rules: dict[str, list[_Rule]] = {}
-        """The rules by one name of the element that they select."""
-        self._perhaps_shown: dict[str, list[frozenset[str]]] = {}
-        """Likewise, the names of the elements that a rule which is not understood makes visible."""
-        self._names: dict[Element, frozenset[str]] = {}
-        self._position = 0
-        self._comparisons = 0
-        for sheet in sheets:
-            self._read(sheet)
+    Args:
+        root: The page.
+        location: Its address.
+        stored: The sheets of the page's file by their unquoted addresses. Those that it does not link are not used.
+    """
 
-    def _read(self, sheet: str) -> None:
-        blocks: list[tuple[str, bool | None]] = []  # The head of each open block, and whether it applies.
-        pieces = re.split(r"([{}])", sheet)
-        for text, brace in zip(pieces[::2], pieces[1::2], strict=False):
-            if brace == "{":
-                head = text.rpartition(";")[2].strip()
-                blocks.append((head, _applies(head, *blocks[-1]) if blocks else _applies(head, "@", True)))
-            elif blocks:
-                selectors, applies = blocks.pop()
-                if applies is not False:
-                    self._add(selectors, text, is_certain=bool(applies))
+    def __init__(self, root: Element, location: str, stored: Mapping[str, str]) -> None:
+        self._unused = dict(stored)
+        self._sheets: list[tuple[_Sheet, Layer]] = []
+        self._layers: dict[Layer, int] = {}
+        """The order in which the layers are first mentioned."""
+        for element in root.iter("style", "link"):
+            if not suits_screen(element.get("media", "")):
+                continue
+            if element.tag == "style":
+                self._use(element.text or "", location, (), 0)
+            elif element.get("rel", "").lower().strip() == "stylesheet":
+                self._link(element.get("href", ""), location, (), 0)
+        nodes = _Node.from_html_root(root).iter_subtree() if self._sheets else ()
+        self._nodes = {node.etree_element: node for node in nodes}
 
-    def _add(self, selectors: str, declarations: str, *, is_certain: bool) -> None:
-        selectors = re.sub(r"\((?:[^()]|\([^()]*+\))*+\)", "()", selectors)  # A comma in brackets ends no selector.
-        for is_important in (False, True):
-            style = _declarations(declarations, is_important=is_important)
-            for selector in selectors.split(",") if style else ():
-                steps = _steps(selector) if is_certain else None
-                self._position += 1
-                if steps and steps[0].names:
-                    signs = [name[0] for step in steps for name in step.names]
-                    classes = signs.count(".") + signs.count("[")
-                    rank = (is_important, signs.count("#"), classes, len(signs), self._position)
-                    self._rules.setdefault(min(steps[0].names), []).append(_Rule(rank, steps, style))
-                elif style.keys() & _HIDING.keys() and not is_hidden(style) and not _NOT_AT_REST.search(selector):
-                    subject = re.split(r"[\s>+~]", selector.strip())[-1]
-                    if names := _step(subject, is_parent=False).names:
-                        self._perhaps_shown.setdefault(min(names), []).append(names)
+    def _link(self, address: str, base: str, layer: Layer, depth: int) -> None:
+        with contextlib.suppress(ValueError):  # The address is malformed.
+            address = urljoin(base, address.strip())
+        if depth < _MAX_NESTING:
+            self._use(self._unused.pop(unquote(address), ""), address, layer, depth)
+
+    def _use(self, text: str, base: str, layer: Layer, depth: int) -> None:
+        sheet = _parsed(text)
+        for entry in sheet.outline:
+            inner = layer + (entry.layer if isinstance(entry, _Import) else entry)
+            for length in range(1, len(inner) + 1):
+                self._layers.setdefault(inner[:length], len(self._layers))
+            if isinstance(entry, _Import):
+                self._link(entry.address, base, inner, depth + 1)
+        if sheet.matcher.order:
+            self._sheets.append((sheet, layer))
+
+    def _rank(self, layer: Layer, is_important: bool) -> list[int]:
+        """Later layers win, and rules outside a layer win over those within. ``!important`` reverses both."""
+        positions = [self._layers[layer[:length]] for length in range(1, len(layer) + 1)] + [len(self._layers)]
+        return [-position for position in positions] if is_important else positions
 
     def of(self, element: Element) -> Style:
         """Return the style of an element, without what it inherits."""
-        names = self._names_of(element)
-        own = _declarations(element.get("style", ""), is_important=False)
-        candidates = (rule for name in names for rule in self._rules.get(name, ())[-_MAX_RULES_OF_A_NAME:])
+        ranked = []
+        for number, (sheet, layer) in enumerate(self._sheets):
+            self._nodes[element].count(1)
+            for specificity, order, _, rule in sheet.matcher.match(self._nodes[element]):
+                ranked.append(((self._rank(layer + rule.layer, rule.is_important), specificity, number, order), rule))
         style: Style = {}
         important: Style = {}
-        for rule in sorted(rule for rule in candidates if self._matches(element, rule.steps)):
-            (important if rule.rank[0] else style).update(rule.style)
-        doubts = (doubt for name in names for doubt in self._perhaps_shown.get(name, ())[-_MAX_RULES_OF_A_NAME:])
-        if is_hidden(style | important) and any(doubt <= names for doubt in doubts):
-            style |= important | {"display": "block", "visibility": "visible"}
-            important = {}
+        for _, rule in sorted(ranked, key=lambda entry: entry[0]):
+            if rule.is_certain:
+                (important if rule.is_important else style).update(rule.style)
+            elif not is_hidden(rule.style):
+                (important if rule.is_important else style).update(_visibility_in(rule.style))
         if element.get("hidden") not in (None, "until-found"):
             style["display"] = "none"
-        style |= own | important | _declarations(element.get("style", ""), is_important=True)
+        own, own_important = _own_styles(element.get("style", ""))
+        style |= own | important | own_important
         return {name: value for name, value in style.items() if value not in ("inherit", "unset")}
 
-    def _matches(self, element: Element, steps: tuple[_Step, ...]) -> bool:
-        self._comparisons += 1
-        if not steps[0].names <= self._names_of(element):
-            return False
-        if not all(_has_value(element.get(name, ""), operator, text) for name, operator, text in steps[0].values):
-            return False
-        if len(steps) == 1:
-            return True
-        for ancestor in element.iterancestors():
-            if self._comparisons > _MAX_COMPARISONS:
-                break
-            if self._matches(ancestor, steps[1:]):
-                return True
-            if steps[1].is_parent:
-                break
-        return False
 
-    def _names_of(self, element: Element) -> frozenset[str]:
-        if element not in self._names:
-            classes = (f".{name}" for name in element.get("class", "").split())
-            attributes = (f"[{name}" for name in element.attrib)
-            self._names[element] = frozenset({str(element.tag), f"#{element.get('id', '')}", *classes, *attributes})
-        return self._names[element]
-
-
-def _applies(head: str, outer_head: str, outer: bool | None) -> bool | None:
-    """Return whether a block within another one applies, or None if that is unknown."""
-    own: bool | None = True
-    if head.startswith("@media"):
-        own = _suits_screen(head.removeprefix("@media"))
-    elif head.startswith("@") or not outer_head.startswith("@"):
-        own = None
-    return False if own is False or outer is False else own and outer
-
-
-def _steps(selector: str) -> tuple[_Step, ...] | None:
-    """Return the steps of a selector from its end, or None if it asks for anything else, such as a position."""
-    steps = []
-    is_parent = False
-    for word in reversed(selector.replace(">", " > ").split()):
-        if word != ">":
-            if _PART.sub("", word):
-                return None
-            steps.append(_step(word, is_parent=is_parent))
-        is_parent = word == ">"
-    return tuple(steps) if len(steps) < _MAX_STEPS else None
-
-
-def _step(word: str, *, is_parent: bool) -> _Step:
-    names = set()
-    values = []
-    for name, attribute, operator, text in _PART.findall(word):
-        if name:
-            names.add(name.replace("\\", "") if name[0] in ".#" else name.lower())
-        if attribute:
-            names.add(f"[{attribute}")
-        if operator:
-            values.append((attribute, operator, text))
-    return _Step(frozenset(names), tuple(values), is_parent)
-
-
-def _has_value(value: str, operator: str, text: str) -> bool:
-    match operator:
-        case "*=":
-            return text in value
-        case "^=":
-            return value.startswith(text)
-        case "$=":
-            return value.endswith(text)
-        case "~=":
-            return text in value.split()
-    return value == text
-
-
-def _declarations(text: str, *, is_important: bool) -> Style:
-    found = _DECLARATION.findall(text.lower()) if text else ()
-    return {name: value.strip() for name, value, mark in found if bool(mark) == is_important}
+def _visibility_in(style: Style) -> Style:
+    return {name: value for name, value in style.items() if name in _HIDING}

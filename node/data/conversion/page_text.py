@@ -7,15 +7,15 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
+from . import page_styles_third
 from .equations import from_mathml
 from .notation import LOWERED, RAISED, UNKNOWN, Span, at_level, counted_in_font, unknown_signs, written
 from .office_xml import Element
-from .output import Unreadable, check_size
-from .page_styles import PageStyles, Style, is_hidden, sheets_of
+from .output import THIRD, Unreadable, check_size
+from .page_styles import PageStyles, Style, is_hidden, is_set_apart
+from .page_tree import MAX_DEPTH, MAX_TAGS, parse_page, too_deep
 from .word_lists import list_number
 
-MAX_DEPTH = 300
-MAX_TAGS = 1_000_000
 _MAX_COLUMNS = 100
 _LONG_CELL = 500
 """The characters above which a cell of a table without headings is taken for a column of the page."""
@@ -33,6 +33,12 @@ _MENU_ROLES = ("navigation", "contentinfo", "search", "menu", "menubar")
 _MENU_NAME = re.compile(r"\b(nav|navbar|navigation|menu|breadcrumbs?|sidebar|header|footer|toc|skip)(\b|_)", re.I)
 _EXTRAS = frozenset({"headerlink", "mw-editsection", "katex-html", "MathJax_Preview", "page-metadata"})
 """Classes of what Sphinx, MediaWiki, formula renderers and Confluence put beside the text."""
+_COUNTER = re.compile(
+    r"(?i)(?:^|[\s_-])(?:line-?(?:nos?|num(?:ber)?s?)|lnt?|ln-numbers|gutter|blob-num"
+    r"|page[_-]?(?:no|num(?:ber)?|break))(?:\s|$)"
+)
+"""The classes, roles and types of what numbers the lines of code, or the pages of a printed book."""
+_COUNT = re.compile(r"(?i)[\s\[({]*+(?:(?:p|pg|page|s|seite)\b\.?\s*)?(?:[\d\s]*+|[ivxlc]++)[\s\])}.:|]*+")
 _CHECK_BOXES = {"checkbox-on": "☒", "checkbox-off": "☐"}
 """Notion draws them with these classes."""
 _LEVELS = {"sup": RAISED, "super": RAISED, "sub": LOWERED}
@@ -42,6 +48,8 @@ _LIST_TYPES = {"a": "lowerLetter", "A": "upperLetter", "i": "lowerRoman", "I": "
 _SPACE, _TAB, _BREAK = "\x01\x02\x03"
 _KEEP = str.maketrans(" \t\n", _SPACE + _TAB + _BREAK)
 _RESTORE = str.maketrans(_SPACE + _TAB + _BREAK, " \t\n")
+_GAP = "\x04"
+"""Surrounds what a style sets apart. It becomes a space between two digits, and must not split a word elsewhere."""
 _INVISIBLE = re.compile("[\x00-\x08\x0b\x0e-\x1f\xad\u034f\u200b\ufeff]")
 
 
@@ -53,39 +61,26 @@ class _Content(NamedTuple):
     has_title: bool
 
 
-def _parse_page(html: str) -> Element:
-    """Return the root of a page. Nothing that it refers to is loaded. Raises :class:`Unreadable`."""
-    from lxml import etree
-
-    if html.count("<") > MAX_TAGS:
-        raise Unreadable(f"it has more than {MAX_TAGS:,} tags; divide it into smaller files")
-    # A browser shows what follows these end tags, and libxml2 drops it.
-    html = re.sub(r"(?i)</(body|html)\s*>", "", html.replace("\0", ""))
-    parser = etree.HTMLParser(encoding="utf-8", no_network=True, remove_comments=True, remove_pis=True, huge_tree=True)
-    root = etree.fromstring(html.encode(errors="replace") or b" ", parser)
-    if any("depth" in error.message for error in parser.error_log.filter_from_fatals()):
-        raise _too_deep()
-    return etree.Element("html") if root is None else root
-
-
-def _too_deep() -> Unreadable:
-    return Unreadable(f"its elements are nested more than {MAX_DEPTH} deep; copy its text into a .txt file")
-
-
 class PageReader:
     """Reads the pages of one file, and counts what is lost.
 
     Args:
+        version: That of the converters.
         sheets: The style sheets that the file holds outside its pages, by their addresses.
-        is_quote: Tells the elements that repeat an earlier mail. Each becomes the line ``>``.
+        stand_in: Returns the line that replaces an element, or None for one that is read.
     """
 
     def __init__(
-        self, sheets: Mapping[str, str] | None = None, is_quote: Callable[[Element], bool] = lambda element: False
+        self,
+        version: int,
+        sheets: Mapping[str, str] | None = None,
+        stand_in: Callable[[Element], str | None] = lambda element: None,
     ) -> None:
+        self._version = version
         self._sheets = sheets or {}
-        self._is_quote = is_quote
-        self._styles = PageStyles()
+        self._stand_in = stand_in
+        self._styles: PageStyles | page_styles_third.PageStyles
+        self._is_hidden = page_styles_third.is_hidden if version == THIRD else is_hidden
         self._counts: Counter[str] = Counter()
         self._contents: dict[Element, _Content] = {}
         self._numbers: dict[Element, int] = {}
@@ -93,11 +88,15 @@ class PageReader:
 
     def read(self, html: str, location: str = "") -> str:
         """Return the text of the page with this address. Raises :class:`Unreadable`."""
-        root = _parse_page(html)
-        self._styles = PageStyles(sheets_of(root, location, self._sheets))
+        root = parse_page(html, self._version)
+        if self._version == THIRD:
+            self._styles = page_styles_third.PageStyles(page_styles_third.sheets_of(root, location, self._sheets))
+        else:
+            self._styles = PageStyles(root, location, self._sheets)
         self._contents = _contents(root)
         self._numbers = {}
-        lines = (line.strip(" ").removesuffix(_BREAK) for line in self._inside(root, {}, 0).split("\n") if line.strip())
+        text = re.sub(rf"(?<=\d){_GAP}++(?=\d)", " ", self._inside(root, {}, 0)).replace(_GAP, "")
+        lines = (line.strip(" ").removesuffix(_BREAK) for line in text.split("\n") if line.strip())
         text = re.sub(f" ?{_BREAK} ?", _BREAK, re.sub(" +", " ", "\n".join(lines))).translate(_RESTORE)
         text = re.sub(r"\n{3,}", "\n\n", "\n".join(line.rstrip(" ") for line in text.split("\n"))).strip("\n")
         self._counts["shown"] += len(text)
@@ -136,17 +135,21 @@ class PageReader:
 
     def _element(self, element: Element, outer: Style, depth: int) -> str:
         if depth > MAX_DEPTH:
-            raise _too_deep()
+            raise too_deep()
         tag = element.tag
         if tag == "script" and element.get("type", "").startswith("math/tex"):
             return self._characters(element.text, {})
-        if not isinstance(tag, str) or tag in _UNSEEN or _is_menu(element, self._contents[element]):
+        if not isinstance(tag, str) or tag in _UNSEEN or self._is_menu(element):
             return "\n" if tag in _BLOCKS or tag == "nav" else ""
         style = self._style(element, outer)
         if self._is_left_out(element, style):
             return ""
-        if self._is_quote(element):
-            return "\n>\n"
+        if line := self._stand_in(element):
+            return f"\n{line}\n"
+        if self._version > THIRD and _is_counter(element):
+            if tag in ("td", "th"):
+                return ""
+            return "\n" if tag in _BLOCKS else _GAP
         if tag == "table":
             return f"\n{self._table(element, style, depth)}\n"
         if tag.rpartition(":")[2] == "math":
@@ -154,7 +157,19 @@ class PageReader:
         text = _sign_of(element) + self._inside(element, style, depth)
         if tag == "li" and text.strip():
             text = self._label(element, style) + text.lstrip()
-        return _formatted(text, tag, style)
+        text = _formatted(text, tag, style)
+        is_on_the_line = text[:1].isdecimal() or text[-1:].isdecimal()
+        return f"{_GAP}{text}{_GAP}" if is_on_the_line and is_set_apart(style) else text
+
+    def _is_menu(self, element: Element) -> bool:
+        content = self._contents[element]
+        if not _is_menu(element, content):
+            return False
+        # A menu or a footer whose end tag is missing holds the article that follows it.
+        page = self._contents[element.getroottree().getroot()]
+        prose = content.length - content.linked
+        is_article = 2 * prose > page.length and (content.has_title or prose > _LONG_CELL)
+        return self._version == THIRD or not is_article
 
     def _is_left_out(self, element: Element, style: Style) -> bool:
         content = self._contents[element]
@@ -164,9 +179,9 @@ class PageReader:
         if is_main_part or "mwe-math-mathml" in element.get("class", ""):
             return False
         is_closed = element.tag == "dialog" and element.get("open") is None
-        if is_hidden(style):
+        if self._is_hidden(style):
             self._counts["hidden"] += content.length
-        return is_closed or is_hidden(style)
+        return is_closed or self._is_hidden(style)
 
     def _label(self, item: Element, style: Style) -> str:
         parent = item.getparent()
@@ -187,7 +202,7 @@ class PageReader:
         lines = [self._characters(parent.text, {})]
         for child in parent:
             own = self._style(child, style)
-            if child.tag not in ("tr", "thead", "tbody", "tfoot") or is_hidden(own) or depth > MAX_DEPTH:
+            if child.tag not in ("tr", "thead", "tbody", "tfoot") or self._is_hidden(own) or depth > MAX_DEPTH:
                 lines.append(self._element(child, style, depth + 1))
             elif child.tag == "tr":
                 lines.append(_row(self._cells(child, own, depth + 1, above), has_headings))
@@ -267,6 +282,18 @@ def _sign_of(element: Element) -> str:
     if element.tag == "img":
         return f" {element.get('alt', UNKNOWN)} " if {"emoticon", "emoji", "math", "latex"} & {*classes} else " "
     return "".join(_CHECK_BOXES.get(name, "") for name in classes)
+
+
+def _is_counter(element: Element) -> bool:
+    """Return whether an element is the number of a line of code or of a printed page."""
+    names = " ".join(element.get(name, "") for name in ("class", "role", "epub:type"))
+    if not _COUNTER.search(names) or element.tag in ("pre", "code", "table"):
+        return False
+    # A cell is one only beside code, because an invoice has line numbers and an index has page numbers.
+    if element.tag in ("td", "th") and not re.search("linenos|gutter|blob-num|ln-numbers", names):
+        return False
+    text = "".join(element.itertext())
+    return bool(text.strip()) and _COUNT.fullmatch(text) is not None
 
 
 def _is_menu(element: Element, content: _Content) -> bool:

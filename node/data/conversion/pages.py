@@ -11,8 +11,7 @@ from pathlib import Path
 from urllib.parse import quote, unquote
 
 from ..formats.streams import HEAD
-from .charsets import decoded, stated_in_page
-from .mail import text_of_part
+from .charsets import Decoder
 from .office_xml import parse_part
 from .output import VERSION, Output, Unreadable, check_size, read_whole, text_output
 from .page_text import PageReader
@@ -25,17 +24,18 @@ _MIME_HEADER = re.compile(rb"(?:[\w-]+:.*\n(?:[ \t].*\n)*){0,20}?(?i:content-typ
 def convert_page(path: Path, version: int = VERSION) -> Output:
     """Return the text of an HTML or MHTML file. Raises :class:`Unreadable`."""
     content = read_whole(path)
+    decoder = Decoder(version)
     is_named_mhtml = path.suffix.lower() in (".mht", ".mhtml") and not content[:HEAD].lstrip().startswith(b"<")
     if is_named_mhtml or _MIME_HEADER.match(content[:4096]):
-        html, location, sheets = _unpacked(content)
+        html, location, sheets = _unpacked(content, decoder)
     else:
-        html, location, sheets = decoded(content, stated_in_page(content)), "", {}
-    reader = PageReader(sheets)
+        html, location, sheets = decoder.page(content), "", {}
+    reader = PageReader(version, sheets)
     text = reader.read(_with_end_tags(html) if path.suffix.lower() == ".xhtml" else html, location)
-    return text_output(text, reader.losses(), _NO_TEXT)
+    return text_output(text, reader.losses() + decoder.losses(), _NO_TEXT)
 
 
-def _unpacked(content: bytes) -> tuple[str, str, dict[str, str]]:
+def _unpacked(content: bytes, decoder: Decoder) -> tuple[str, str, dict[str, str]]:
     """Return the page in an MHTML file, its address and the style sheets. Further pages are frames."""
     # Chrome writes a title of several lines into the headers as it is, which would end them early.
     start = re.search(rb"(?im)^content-type: *multipart/", content[:HEAD])
@@ -47,7 +47,7 @@ def _unpacked(content: bytes) -> tuple[str, str, dict[str, str]]:
     for part in parts:
         if part.get_content_type() == "text/css" and isinstance(sheet := part.get_payload(decode=True), bytes):
             sheets[unquote(_address_of(part))] = sheet.decode("utf-8-sig", "replace")
-    return text_of_part(pages[0]), _address_of(pages[0]), sheets
+    return decoder.part(pages[0]), _address_of(pages[0]), sheets
 
 
 def _address_of(part: Message) -> str:
@@ -76,12 +76,12 @@ def convert_book(path: Path, version: int = VERSION) -> Output:
         if _encrypted(archive).intersection(chapters):
             raise Unreadable("it is encrypted (DRM); use a copy without that protection")
         check_size(sum(archive.getinfo(name).file_size for name in chapters + sheets))
-        reader = PageReader({f"/{name}": archive.read(name).decode("utf-8-sig", "replace") for name in sheets})
+        reader = PageReader(version, {f"/{name}": archive.read(name).decode("utf-8-sig", "replace") for name in sheets})
+        decoder = Decoder(version)
         texts = []
         for name in chapters:
-            content = archive.read(name)
-            texts.append(reader.read(_with_end_tags(decoded(content, stated_in_page(content))), quote(f"/{name}")))
-    return text_output("\n\n".join(filter(None, texts)), reader.losses())
+            texts.append(reader.read(_with_end_tags(decoder.page(archive.read(name))), quote(f"/{name}")))
+    return text_output("\n\n".join(filter(None, texts)), reader.losses() + decoder.losses())
 
 
 def _encrypted(archive: zipfile.ZipFile) -> set[str]:

@@ -37,7 +37,7 @@ def convert_rtf(path: Path, version: int = VERSION) -> Output:
 def convert_office_file(path: Path, version: int = VERSION) -> Output:
     """Return the text of an .odt, .odp or .pptx file. Raises :class:`Unreadable`."""
     lost: Counter[str] = Counter()
-    return _converted(rewritten(path, lost), lost)
+    return _converted(rewritten(path, lost, version), lost)
 
 
 def _converted(content: bytes, lost: Counter[str]) -> Output:
@@ -52,6 +52,12 @@ def _converted(content: bytes, lost: Counter[str]) -> Output:
     losses = unknown_signs(lost["symbols"])
     if lost["hidden"]:
         losses.append("hidden text is left out")
+    if lost["beside"]:
+        losses.append(f"left out {several(lost['beside'], 'shape')} beside the slides")
+    if lost["conditional"]:
+        losses.append("text that a condition may hide is kept")
+    if lost["chart"]:
+        losses.append(f"left out {several(lost['chart'], 'chart')} whose data cannot be read")
     if lost["notes"]:
         losses.append(f"the speaker notes of {several(lost['notes'], 'slide')} are left out")
     return text_output(text, losses)

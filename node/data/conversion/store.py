@@ -9,7 +9,7 @@ import hashlib
 import os
 import tempfile
 from collections.abc import Callable
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 import msgspec
@@ -27,7 +27,7 @@ from ..formats.streams import HEAD, Source
 from ..secret_files import MASK, without_tokens
 from .chat_exports import convert_chats, is_chat_export
 from .mail import convert_mail, convert_mailbox
-from .output import FORMER, SECOND, VERSION, Output, Unreadable
+from .output import FORMER, SECOND, THIRD, VERSION, Output, Unreadable
 from .pages import convert_book, convert_page
 from .pdf import convert_pdf
 from .rich_text import convert_office_file, convert_rtf
@@ -52,16 +52,15 @@ class Kind(NamedTuple):
 
 WORKBOOK = Kind("workbook", ".csv", convert_workbook, revised=SECOND)
 DOCUMENT = Kind("Word document", ".txt", convert_document, revised=SECOND)
-PDF = Kind("PDF", ".txt", convert_pdf)
-CHAT_EXPORT = Kind("chat export", ".jsonl", convert_chats)
-_THIRD = SECOND + 1
-PAGE = Kind("web page", ".txt", convert_page, since=_THIRD)
-MAIL = Kind("mail", ".txt", convert_mail, since=_THIRD)
-MAILBOX = Kind("mailbox", ".jsonl", convert_mailbox, since=_THIRD)
-RTF = Kind("RTF document", ".txt", convert_rtf, since=_THIRD)
-OPEN_DOCUMENT = Kind("OpenDocument text", ".txt", convert_office_file, since=_THIRD)
-SLIDES = Kind("presentation", ".txt", convert_office_file, since=_THIRD)
-BOOK = Kind("EPUB book", ".txt", convert_book, since=_THIRD)
+PDF = Kind("PDF", ".txt", convert_pdf, revised=THIRD)
+CHAT_EXPORT = Kind("chat export", ".jsonl", convert_chats, revised=THIRD)
+PAGE = Kind("web page", ".txt", convert_page, since=THIRD)
+MAIL = Kind("mail", ".txt", convert_mail, since=THIRD)
+MAILBOX = Kind("mailbox", ".jsonl", convert_mailbox, since=THIRD)
+RTF = Kind("RTF document", ".txt", convert_rtf, since=THIRD, revised=THIRD)
+OPEN_DOCUMENT = Kind("OpenDocument text", ".txt", convert_office_file, since=THIRD)
+SLIDES = Kind("presentation", ".txt", convert_office_file, since=THIRD)
+BOOK = Kind("EPUB book", ".txt", convert_book, since=THIRD)
 _BY_SUFFIX = {
     ".xlsx": WORKBOOK, ".xlsm": WORKBOOK, ".docx": DOCUMENT, ".docm": DOCUMENT, ".pdf": PDF, ".html": PAGE,
     ".htm": PAGE, ".xhtml": PAGE, ".mhtml": PAGE, ".mht": PAGE, ".eml": MAIL, ".mbox": MAILBOX, ".rtf": RTF,
@@ -73,6 +72,7 @@ class _Record(msgspec.Struct):
     sizes: dict[str, int]
     """The bytes of each part by its name. The files are named by their positions here."""
     losses: list[str]
+    labels: dict[str, int] = {}
 
 
 class Conversion(NamedTuple):
@@ -80,6 +80,7 @@ class Conversion(NamedTuple):
 
     parts: dict[str, Path]
     losses: list[str]
+    labels: dict[str, int]
 
 
 def kind_of(path: Path, version: int = VERSION) -> Kind | None:
@@ -92,6 +93,16 @@ def kind_of(path: Path, version: int = VERSION) -> Kind | None:
     return kind if kind and kind.since <= version else None
 
 
+def is_converted_name(name: str) -> bool:
+    """Return whether a name in a run is like that of a converted file, such as a.pdf.txt or faq.xlsx/Sheet.csv."""
+    path = PurePosixPath(name.lower())
+    original = PurePosixPath(path.stem)
+    if path.suffix == CHAT_EXPORT.suffix and (original.suffix == ".json" or original.name == "mbox"):
+        return True
+    kinds = (_BY_SUFFIX.get(original.suffix), _BY_SUFFIX.get(path.parent.suffix))
+    return any(kind is not None and kind.suffix == path.suffix for kind in kinds)
+
+
 def is_revised_after(path: Path, version: int) -> bool:
     """Return whether a later version than ``version`` may give a file another text."""
     kind = kind_of(path)
@@ -100,8 +111,10 @@ def is_revised_after(path: Path, version: int) -> bool:
 
 def version_for(config: DataConfig) -> int:
     """Return the version of the converters for a run."""
-    if config.has_third_converters:
+    if config.has_fourth_converters:
         return VERSION
+    if config.has_third_converters:
+        return THIRD
     return SECOND if config.has_second_converters else FORMER
 
 
@@ -119,7 +132,8 @@ def convert(path: Path, kind: Kind, version: int = VERSION) -> Conversion:
     reading = path.suffix.lower() if kind.since > FORMER else ""
     folder = cache_home() / "converted" / f"{digest}-{version}{reading}{kind.suffix}"
     record = _stored(folder) or _write(path, kind, version, folder)
-    return Conversion({name: folder / str(number) for number, name in enumerate(record.sizes)}, record.losses)
+    parts = {name: folder / str(number) for number, name in enumerate(record.sizes)}
+    return Conversion(parts, record.losses, record.labels)
 
 
 def has_newer_text(path: Path, kind: Kind, version: int) -> bool:
@@ -158,7 +172,7 @@ def _write(path: Path, kind: Kind, version: int, folder: Path) -> _Record:
                 part = Path(scratch, str(number))
                 write_atomically(part, (text.encode(errors="replace") for text in texts))
                 sizes[name] = part.stat().st_size
-            record = _Record(sizes, output.losses)
+            record = _Record(sizes, output.losses, output.labels)
             write_atomically(Path(scratch, _RECORD), [msgspec.json.encode(record)])
             folder.mkdir(exist_ok=True)
             for name in (*map(str, range(len(sizes))), _RECORD):

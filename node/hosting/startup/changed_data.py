@@ -11,7 +11,7 @@ from pathlib import Path
 from atoll.node.data.converted_files import locate_copy, original_names
 from atoll.node.models.config import DataConfig
 from atoll.node.monitor.command_warnings import print_warning
-from atoll.node.organiser.drafts.data_checks import privacy_warnings
+from atoll.node.organiser.drafts.data_checks import privacy_warnings, sharing_notes
 from atoll.protocol.base.errors import DataChanged, DataError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES, locate_pieces, read_list
@@ -27,9 +27,15 @@ _OF_THE_RUN = ("publish", "invitation", "delegation", "peer", "tensorboard")
 
 
 def warn_of_private_files(host: Host) -> None:
-    """Warn if a run that an earlier release has signed shares private files of a chat export."""
+    """Warn if a run that an earlier release has signed shares private parts of mail or of a chat export."""
     for warning in privacy_warnings(host.folder.newest_phase().manifest, host.folder.files, host.folder.uploads):
         print_warning(warning)
+
+
+def point_to_shared_text(host: Host) -> None:
+    """Say how to read the converted files that the run shares, because no rule finds all that is private."""
+    for note in sharing_notes(host.folder.newest_phase().manifest, host.folder.files, host.folder.uploads):
+        host.command_line.say(note)
 
 
 def check_data(host: Host) -> None:

@@ -21,7 +21,7 @@ from atoll.node.data.pinning import as_list, old_faults, read_pinned, repeat_war
 from atoll.node.data.schedule import MANY_EPOCHS as MANY_EPOCHS
 from atoll.node.data.selection import local_candidates
 from atoll.node.data.shards import schedule_for, schedule_of
-from atoll.node.data.shared_exports import export_warnings
+from atoll.node.data.shared_exports import conversion_notes, export_warnings
 from atoll.node.data.survey import Survey
 from atoll.node.data.tokens.templates import pin_template, with_needed_template
 from atoll.node.data.tokens.tokenizer import load_tokenizer
@@ -267,11 +267,19 @@ def data_warnings(manifest: Manifest, folder: Path | None = None) -> list[str]:
 
 
 def privacy_warnings(manifest: Manifest, *folders: Path | None) -> list[str]:
-    """Return a warning if a run shares private files of a chat export. One of ``folders`` may hold its file list."""
+    """Return a warning if a run shares private parts of mail or chats. One of ``folders`` may hold its file list."""
     if is_module(manifest.model):
         return []
     data = DataConfig.from_table(manifest.data)
     return export_warnings(data, read_pinned(data, *(folder / str(data.files) for folder in folders if folder)))
+
+
+def sharing_notes(manifest: Manifest, *folders: Path) -> list[str]:
+    """Return how to read the converted files that a run shares. One of ``folders`` may hold its file list."""
+    if is_module(manifest.model):
+        return []
+    data = DataConfig.from_table(manifest.data)
+    return conversion_notes(data, read_pinned(data, *(folder / str(data.files) for folder in folders)))
 
 
 def _reading_warnings(manifest: Manifest, folder: Path | None) -> list[str]:

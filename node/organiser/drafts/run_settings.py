@@ -329,7 +329,7 @@ class RunSettings:
                 fields["sampling"] = sampling
         may_choose = "converters" not in fields and fields.get("sampling") == 3 and self.allows("data.converters")
         if may_choose and self._has_revised_files():
-            fields["converters"] = NEWEST_CONVERTERS
+            fields["converters"] = self.limit.newest("data.converters", range(3, NEWEST_CONVERTERS + 1))
         elif fields.get("converters") == 2 and self.data != ["private"]:  # It is the default.
             del fields["converters"]
         return fields | ({"examples": True} if is_whole else {}) | ({"reader": reader} if reader else {})
