@@ -38,8 +38,11 @@ _VENDORS = "atoll-vendors"
 _AS_IN_WINDOWS = str.maketrans("〜‖−¢£¬", "～∥－￠￡￢")
 _GUESSES = (
     "cp1252 cp1250 cp1251 cp932 euc_jp cp949 gb18030 cp950 cp1254 cp1253 cp1255 cp1256 cp1257 cp874 iso8859_2 koi8_r"
+    " iso8859_5 iso8859_7 cp866"
 )
 """The encodings that are tried for text that states none. Of those that fit equally well, the first is taken."""
+_MIN_EVIDENCE = 4
+"""The fewest bytes outside ASCII from which an encoding is guessed."""
 
 
 class Decoder:
@@ -132,6 +135,8 @@ def _guess(content: bytes) -> str | None:
     # Markup and scripts would outweigh the few lines that tell the encodings apart.
     lines = (line for line in re.split(rb"<[^<>]*+>|\n", content) if not line.isascii())
     sample = b"\n".join(itertools.islice(lines, 1000)) or content
+    if len(sample) - len(sample.decode("ascii", "ignore")) < _MIN_EVIDENCE:
+        return "cp1252"  # It is also the default of browsers.
     matches = charset_normalizer.from_bytes(sample, cp_isolation=_GUESSES.split(), preemptive_behaviour=False)
     best = matches.best()
     if best is None:

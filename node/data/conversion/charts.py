@@ -32,7 +32,7 @@ def replace_charts(slide: Element, archive: zipfile.ZipFile, name: str, lost: Co
         part = posixpath.normpath(targets.get(attribute(reference, "id"), "")).lstrip("/")
         chart = parse_part(archive, part) if part in archive.NameToInfo else None
         tables = [] if chart is None else list(_tables(chart))
-        lost["chart"] += not tables
+        lost["objects"] += not tables
         frame = next(reference.iterancestors("{*}graphicFrame"))
         drawing = reference.getparent().tag.removesuffix("graphicData")
         titles = [] if chart is None else [[[title]] for title in _titles(chart)]

@@ -15,7 +15,7 @@ _UNSPACED = (
 _LETTER = rf"[^\W{_UNSPACED}]"
 _UNSPACED_LETTER = rf"(?:(?=\w)[{_UNSPACED}])"
 _OF_A_NAME = rf"(?:{_LETTER}|[.+=-]|%(?!40|2540)|'(?<=\w')(?=\w))"
-_NAME = rf"(?<!{_LETTER})(?<![.+=-])(?:mailto:)?{_OF_A_NAME}{{1,128}}+"
+_NAME = rf"(?<!{_LETTER})(?<![.+=%-])(?<!{_LETTER}')(?:mailto:)?{_OF_A_NAME}{{1,128}}+"
 _LABEL = rf"(?:{_LETTER}|-){{1,63}}+"
 _DOT = r"(?:\.|%2[eE]| ?[\[({<](?i:dot|punkt|point|punto|\.)[\])}>] ?| (?:dot|DOT) )"
 _DOMAIN = rf"{_LABEL}(?:{_DOT}{_LABEL}){{0,10}}{_DOT}[^\W\d_{_UNSPACED}]{{2,}}"

@@ -19,6 +19,7 @@ from .office_xml import Element, attribute, parse_part, tag_of
 from .output import THIRD, Unreadable, open_office_file
 
 _SLIDE = re.compile(r"ppt/slides/[^/]*\.xml")
+_MANIFEST = "META-INF/manifest.xml"
 _MAX_ANCESTORS = 20
 MAX_PART = 128 << 20
 MAX_ELEMENTS = 2_000_000
@@ -35,8 +36,8 @@ def rewritten(path: Path, lost: Counter[str], version: int) -> bytes:
         names = archive.namelist()
         if version > THIRD:
             _check_parts(archive)
-        manifest = "META-INF/manifest.xml"
-        if manifest in names and parse_part(archive, manifest).find(".//{*}encryption-data") is not None:
+            lost["objects"] += _embedded_objects(archive)
+        if _MANIFEST in names and parse_part(archive, _MANIFEST).find(".//{*}encryption-data") is not None:
             raise Unreadable(f"it is encrypted; save it as {path.suffix} without a password")
         slide_size = size_of_slides(archive) if version > THIRD else None
         for name in dict.fromkeys(names):
@@ -54,6 +55,7 @@ def rewritten(path: Path, lost: Counter[str], version: int) -> bytes:
                 _rewrite_slide(root, lost)
                 if version > THIRD:
                     replace_charts(root, archive, name, lost)
+                    lost["objects"] += len(root.xpath("//*[local-name() = 'graphicData'][contains(@uri, '/ole')]"))
                 copy.writestr(name, etree.tostring(root))
             elif name.startswith("ppt/notesSlides/"):
                 lost["notes"] += name.endswith(".xml") and _has_notes(parse_part(archive, name))
@@ -75,6 +77,13 @@ def _has_too_many_elements(archive: zipfile.ZipFile, entry: zipfile.ZipInfo) -> 
     with archive.open(entry) as part:
         blocks = iter(lambda: part.read(1 << 20), b"")
         return sum(block.count(b"<") - block.count(b"</") for block in blocks) > MAX_ELEMENTS
+
+
+def _embedded_objects(archive: zipfile.ZipFile) -> int:
+    """Count the charts, sheets and drawings in an OpenDocument file. Its formulas are read."""
+    entries = parse_part(archive, _MANIFEST) if _MANIFEST in archive.NameToInfo else ()
+    kinds = (attribute(entry, "media-type") or "" for entry in entries if attribute(entry, "full-path") != "/")
+    return sum(kind.endswith((".chart", ".spreadsheet", ".graphics", ".text", ".oleobject")) for kind in kinds)
 
 
 def _has_notes(page: Element) -> bool:

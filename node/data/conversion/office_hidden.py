@@ -14,8 +14,8 @@ from .office_xml import Element, attribute, parse_part, tag_of
 _PER_INCH = {"in": 1, "cm": 2.54, "mm": 25.4, "pt": 72, "pc": 6, "px": 96}
 _LENGTH = re.compile(r"(-?[0-9.]+)(in|cm|mm|pt|pc|px)")
 _PLACEMENT = re.compile(r"(?:skewX ?\([^)]*\) *)?(?:rotate ?\((\S+)\) *)?translate ?\((\S+?)[ ,]+(\S+)\)")
-_ALWAYS = re.compile(r"(?i)(?:\w+:)?\s*(?:true|[1-9]\d*|(\w+) *(?:==|eq) *\1)\s*")
-_NEVER = re.compile(r"(?i)(?:\w+:)?\s*(?:false|0|)\s*")
+_TERM = r'(?:"[^"]*"|[\w.]+)'
+_CONDITION = re.compile(rf"(?i)(?:\w+:)?\s*(!|not\s)?\s*({_TERM})(?:\s*(==|!=|\seq\s|\sneq\s)\s*({_TERM}))?\s*")
 
 
 class Size(NamedTuple):
@@ -97,13 +97,21 @@ def hide_in_open_document(
     layers = (layer for sheet in sheets for layer in sheet.iter("{*}layer"))
     hidden_layers = {attribute(layer, "name") for layer in layers if attribute(layer, "display") in ("none", "printer")}
 
+    variables: dict[str, str] = {}
+
+    def is_hidden_by(condition: str | None) -> bool:
+        holds = _holds(condition, variables)
+        lost["conditional"] += holds is None
+        return holds is not False
+
     def is_hidden(element: Element) -> bool:
         tag, style = tag_of(element), style_of(element)
         display = attribute(element, "display")
         if tag in ("hidden-paragraph", "hidden-text") or display == "condition":
-            return _is_hidden_by(attribute(element, "condition"), attribute(element, "is-hidden"), lost)
+            stored = attribute(element, "is-hidden")  # LibreOffice does not always store it.
+            return stored == "true" if stored else is_hidden_by(attribute(element, "condition"))
         if style.get("display") == "condition":
-            return _is_hidden_by(style.get("condition"), None, lost)
+            return is_hidden_by(style.get("condition"))
         if tag == "table":
             return style.get("display") == "false"
         is_collapsed = attribute(element, "visibility") in ("collapse", "filter")
@@ -112,6 +120,8 @@ def hide_in_open_document(
 
     for body in root.iterfind("{*}body"):
         for element in list(body.iter("{*}*")):
+            if tag_of(element) in ("variable-set", "user-field-decl"):
+                variables[(attribute(element, "name") or "").lower()] = _stored_value(element)
             if is_hidden(element):
                 paragraphs = (
                     element.iterancestors("{*}p", "{*}h") if tag_of(element) == "hidden-paragraph" else iter(())
@@ -119,20 +129,42 @@ def hide_in_open_document(
                 target = next(paragraphs, element)
                 lost["hidden"] += bool("".join(target.itertext()).strip())
                 empty(target)
+            elif tag_of(element) == "hidden-text" and not element.text:
+                element.text = attribute(element, "string-value")
         sizes = _page_sizes(sheets)
         for page in body.iter("{*}page"):
             if size := sizes.get(attribute(page, "master-page-name")):
                 _hide_beside_page(page, size, lost)
 
 
-def _is_hidden_by(condition: str | None, stored: str | None, lost: Counter[str]) -> bool:
-    """Take the result that was stored with a condition. Without one, only a constant is evaluated."""
-    if stored is not None:
-        return stored == "true"
-    if _ALWAYS.fullmatch(condition or ""):
-        return True
-    lost["conditional"] += not _NEVER.fullmatch(condition or "")
-    return False
+def _holds(condition: str | None, variables: dict[str, str]) -> bool | None:
+    """Evaluate a condition with one value or one comparison, such as ``draft == 1``. Return None for any other."""
+    if not condition:
+        return False
+    found = _CONDITION.fullmatch(condition)
+    if found is None or (found[1] and found[3]):
+        return None
+    negation, first, sign, second = found.groups()
+    left, right = (_value(term, variables) for term in (first, second or "0"))
+    if left is None or right is None or type(left) is not type(right):
+        return None
+    wants_equal = bool(negation) or (sign or "").strip().lower() in ("==", "eq")
+    return (left == right) == wants_equal
+
+
+def _value(term: str, variables: dict[str, str]) -> float | str | None:
+    term = variables.get(term.lower(), term)
+    if term.startswith('"'):
+        return term[1:-1]
+    if re.fullmatch(r"-?[0-9]+(\.[0-9]+)?", term):
+        return float(term)
+    return {"true": 1.0, "false": 0.0}.get(term.lower())
+
+
+def _stored_value(variable: Element) -> str:
+    """Return the value of a variable as a term of a condition."""
+    number = attribute(variable, "value") or attribute(variable, "boolean-value")
+    return number or '"' + (attribute(variable, "string-value") or variable.text or "") + '"'
 
 
 def _inches(length: str | None) -> float:

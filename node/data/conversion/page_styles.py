@@ -194,6 +194,10 @@ class _Node(cssselect2.ElementWrapper):  # type: ignore[misc]
             self.count(1)
             yield node
 
+    @functools.cached_property
+    def etree_children(self) -> _Siblings:
+        return _Siblings(self)
+
     @property
     def ancestors(self) -> Iterator[_Node]:
         return self._chain("parent")
@@ -201,6 +205,19 @@ class _Node(cssselect2.ElementWrapper):  # type: ignore[misc]
     @property
     def previous_siblings(self) -> Iterator[_Node]:
         return self._chain("previous")
+
+
+class _Siblings(list[Element]):
+    """Counts the elements that a selector such as ``:nth-of-type`` goes through."""
+
+    def __init__(self, parent: _Node) -> None:
+        super().__init__(parent.etree_element)
+        self._parent = parent
+
+    def __getitem__(self, index: Any) -> Any:
+        found = super().__getitem__(index)
+        self._parent.count(len(found) // 4 if isinstance(index, slice) else 1)  # Each takes a quarter of a step's time.
+        return found
 
 
 class PageStyles:

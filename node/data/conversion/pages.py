@@ -7,17 +7,19 @@ import posixpath
 import re
 import zipfile
 from email.message import Message
+from html import escape
 from pathlib import Path
 from urllib.parse import quote, unquote
 
 from ..formats.streams import HEAD
 from .charsets import Decoder
 from .office_xml import parse_part
-from .output import VERSION, Output, Unreadable, check_size, read_whole, text_output
+from .output import THIRD, VERSION, Output, Unreadable, check_size, read_whole, text_output
 from .page_text import PageReader
 
 _NO_TEXT = "if a script fills the page, open it in a browser and save it as a complete page"
 _SELF_CLOSED = re.compile(r"<(?!(?:br|hr|img|input|meta|link|col)\b)([a-z][\w:]*+)([^<>]*)/>")
+_STYLE_OR_CDATA = re.compile(r"(?s)<style\b[^<>]*+(?<!/)>.*?(?:</style|\Z)|<!\[CDATA\[(?P<text>.*?)(?:\]\]>|\Z)")
 _MIME_HEADER = re.compile(rb"(?:[\w-]+:.*\n(?:[ \t].*\n)*){0,20}?(?i:content-type: *multipart/related)")
 
 
@@ -31,7 +33,7 @@ def convert_page(path: Path, version: int = VERSION) -> Output:
     else:
         html, location, sheets = decoder.page(content), "", {}
     reader = PageReader(version, sheets)
-    text = reader.read(_with_end_tags(html) if path.suffix.lower() == ".xhtml" else html, location)
+    text = reader.read(_as_html(html, version) if path.suffix.lower() == ".xhtml" else html, location)
     return text_output(text, reader.losses() + decoder.losses(), _NO_TEXT)
 
 
@@ -55,9 +57,18 @@ def _address_of(part: Message) -> str:
     return "".join(str(part.get("Content-Location", f"cid:{identifier}")).split())
 
 
-def _with_end_tags(xhtml: str) -> str:
+def _as_html(xhtml: str, version: int) -> str:
     """Return XHTML as HTML, in which ``<title/>`` would take the rest of the page for its content."""
+    if version > THIRD:
+        xhtml = _STYLE_OR_CDATA.sub(_without_cdata, xhtml)
     return _SELF_CLOSED.sub(r"<\1\2></\1>", xhtml)
+
+
+def _without_cdata(found: re.Match[str]) -> str:
+    """HTML takes a CDATA section for a comment, and CSS takes it for a faulty rule."""
+    if found["text"] is not None:
+        return escape(found["text"])
+    return found[0].replace("<![CDATA[", "").replace("]]>", "")
 
 
 def convert_book(path: Path, version: int = VERSION) -> Output:
@@ -80,7 +91,7 @@ def convert_book(path: Path, version: int = VERSION) -> Output:
         decoder = Decoder(version)
         texts = []
         for name in chapters:
-            texts.append(reader.read(_with_end_tags(decoder.page(archive.read(name))), quote(f"/{name}")))
+            texts.append(reader.read(_as_html(decoder.page(archive.read(name)), version), quote(f"/{name}")))
     return text_output("\n\n".join(filter(None, texts)), reader.losses() + decoder.losses())
 
 

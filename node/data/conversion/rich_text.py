@@ -55,9 +55,9 @@ def _converted(content: bytes, lost: Counter[str]) -> Output:
     if lost["beside"]:
         losses.append(f"left out {several(lost['beside'], 'shape')} beside the slides")
     if lost["conditional"]:
-        losses.append("text that a condition may hide is kept")
-    if lost["chart"]:
-        losses.append(f"left out {several(lost['chart'], 'chart')} whose data cannot be read")
+        losses.append("text that a condition may hide is left out")
+    if lost["objects"]:
+        losses.append(f"left out {several(lost['objects'], 'embedded object')}, such as a chart or a sheet")
     if lost["notes"]:
         losses.append(f"the speaker notes of {several(lost['notes'], 'slide')} are left out")
     return text_output(text, losses)

@@ -1,4 +1,4 @@
-"""A new run gets the newest converters if it has a file for them, and a run of 0.9.0 keeps its own."""
+"""A new run gets the newest converters if it has a file for them, and an earlier run keeps its own."""
 
 import json
 import shutil
@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 from atoll.node.data.conversion import store
-from atoll.node.data.conversion.output import SECOND, VERSION, Output
+from atoll.node.data.conversion.output import SECOND, THIRD, VERSION, Output
 from atoll.node.data.pinning import open_index
 from atoll.node.data.tokens.tokenizer import ByteTokenizer
 from atoll.node.organiser.drafts.manifest_draft import build_manifest
@@ -24,6 +24,7 @@ def telling_converter(tmp_path, monkeypatch):
     """The text of a PDF starts with the version that has converted it."""
     monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
     kind = store.PDF._replace(read=lambda path, version: Output({"": [f"{version} {path.stem} {TEXT * 8}"]}))
+    kind = kind._replace(revised=VERSION)
     monkeypatch.setitem(store._BY_SUFFIX, ".pdf", kind)
 
 
@@ -44,9 +45,9 @@ def versions(table, *known):
 @pytest.mark.parametrize(
     ("name", "content", "converters"),
     [
-        ("a.pdf", "a", 3),
-        ("conversations.json", json.dumps([CHATGPT]), 3),
-        ("a.html", "<p>a", 3),
+        ("a.pdf", "a", 4),
+        ("conversations.json", json.dumps([CHATGPT]), 4),
+        ("a.html", "<p>a", 4),
         ("faq.xlsx", workbook(A=FAQ), None),
         ("a.txt", TEXT, None),
     ],
@@ -63,7 +64,12 @@ def test_only_a_file_for_the_newest_converters_keeps_older_nodes_out(tmp_path, n
 
 @pytest.mark.parametrize(
     ("values", "protocol", "version"),
-    [({}, 12, VERSION), ({"protocol": 10}, 10, SECOND), ({"data.converters": 2, "data.reader": 4}, 10, SECOND)],
+    [
+        ({}, 12, VERSION),
+        ({"protocol": 11}, 11, THIRD),
+        ({"protocol": 10}, 10, SECOND),
+        ({"data.converters": 2, "data.reader": 4}, 10, SECOND),
+    ],
 )
 def test_a_node_derives_the_pinned_text_without_the_cache(tmp_path, values, protocol, version):
     manifest = new_run(pdf_at(tmp_path), **values)
@@ -82,10 +88,10 @@ def test_data_that_stays_keeps_its_converters(tmp_path, protocol, change):
     more = [pdf_at(tmp_path, "b")]
     value = {"data.overlong": "drop", "data.val_path": more, "data.path": [pdf_at(tmp_path), *more]}[change]
     changed = revise(old, {"protocol": 11, change: value})
-    assert set(versions(changed.data)) == {SECOND if protocol == 10 else VERSION}
+    assert set(versions(changed.data)) == {SECOND if protocol == 10 else THIRD}
 
 
-@pytest.mark.parametrize(("protocol", "version"), [(10, SECOND), (11, VERSION)])
+@pytest.mark.parametrize(("protocol", "version"), [(10, SECOND), (11, THIRD), (12, VERSION)])
 def test_data_that_replaces_all_other_gets_the_newest_converters_of_the_protocol(tmp_path, protocol, version):
     old = new_run(pdf_at(tmp_path), protocol=10)
     assert versions(revise(old, {"protocol": protocol, "data.path": [pdf_at(tmp_path, "b")]}).data) == [version]
@@ -100,12 +106,13 @@ def test_data_that_stays_cannot_be_converted_anew(tmp_path):
         revise(old, values | {"data.path": [pdf_at(tmp_path, "b")]})
 
 
-def test_private_data_gets_the_newest_converters_unless_the_node_has_trained_on_it(tmp_path):
+@pytest.mark.parametrize(("converters", "version"), [(2, SECOND), (3, THIRD)])
+def test_private_data_gets_the_newest_converters_unless_the_node_has_trained_on_it(tmp_path, converters, version):
     manifest = new_run("private", **{"data.reader": 4})
     assert manifest.protocol == 10
     table = {**manifest.data, "path": pdf_at(tmp_path)}
-    earlier, _ = open_index(config(**table, converters=2), ByteTokenizer())
+    earlier, _ = open_index(config(**table, converters=converters), ByteTokenizer())
     (tmp_path / "index").write_bytes(earlier.encode())
     shutil.rmtree(tmp_path / "cache")
-    assert versions(table, tmp_path / "index") == [SECOND]
+    assert versions(table, tmp_path / "index") == [version]
     assert versions(table) == [VERSION]

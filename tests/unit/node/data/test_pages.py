@@ -1,6 +1,7 @@
 """Web pages, mail, RTF, OpenDocument, slides and EPUB go in as their visible text."""
 
 import base64
+import functools
 import gzip
 import json
 import random
@@ -11,13 +12,13 @@ import pytest
 
 from atoll.node.data.conversion import output
 from atoll.node.data.conversion.output import Unreadable
-from atoll.node.data.conversion.store import convert, kind_of
 from atoll.node.data.converted_files import locate_copy
 from atoll.node.models.data_config import DataConfig
 from atoll.node.organiser.drafts.data_checks import split_warnings
 from atoll.protocol.sync.file_list import parse_index
 
-from .originals import survey, zipped
+from .originals import survey
+from .visible_files import SEPARATOR, book, convert_as, mail, open_document, slides
 
 BYTES = base64.encodebytes(random.Random(0).randbytes(100_000)).decode()
 MARKUP = '<div class="row"><span style="color: red">High water</span></div>\n' * 50
@@ -25,13 +26,7 @@ MARKUP = '<div class="row"><span style="color: red">High water</span></div>\n' *
 
 @pytest.fixture
 def converted(tmp_path):
-    def converted(name, content):
-        path = tmp_path / name
-        path.write_bytes(content if isinstance(content, bytes) else content.encode())
-        result = convert(path, kind_of(path))
-        return result.parts[""].read_text().removesuffix("\n"), result.losses
-
-    return converted
+    return functools.partial(convert_as, tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -107,14 +102,6 @@ def test_a_plain_page_may_have_the_suffix_of_mhtml(converted):
     assert converted("a.mhtml", "<!DOCTYPE html><p>At six.")[0] == "At six."
 
 
-def book(*chapters, **further):
-    items = "".join(f'<item id="{n}" href="c%20{n}" media-type="application/xhtml+xml"/>' for n in range(len(chapters)))
-    spine = "".join(f'<itemref idref="{n}"/>' for n in reversed(range(len(chapters))))
-    files = {f"b/c {n}": chapter for n, chapter in enumerate(chapters)}
-    files["META-INF/container.xml"] = '<container><rootfile full-path="b/p.opf"/></container>'
-    return zipped(files | {"b/p.opf": f"<package>{items}{spine}</package>"} | further)
-
-
 def test_a_book_gives_its_chapters_in_reading_order(converted):
     assert converted("a.epub", book("<head><title/></head><p>Two</p>", "<p>One</p>"))[0] == "One\n\nTwo"
 
@@ -126,14 +113,6 @@ def test_a_chapter_has_only_the_styles_that_it_links(converted):
     )
     chapters = ['<link rel="stylesheet" href="../b/s.css"/><p class="x">Cover</p>', '<p class="x">One</p>']
     assert converted("a.epub", book(*chapters, **{"b/p.opf": package, "b/s.css": ".x{display:none}"}))[0] == "One"
-
-
-def mail(body, subtype="plain", **headers):
-    message = EmailMessage()
-    for name, value in ({"From": "Ann <ann@example.org>", "Subject": "Fähre"} | headers).items():
-        message[name] = value
-    message.set_content(body, subtype=subtype)
-    return message
 
 
 @pytest.mark.parametrize(
@@ -185,20 +164,17 @@ def test_a_mail_gives_one_body_without_attachments_and_addresses(converted):
 def test_a_mailbox_gives_a_row_for_each_message(converted, end):
     token = "hf_" + "aB3" * 11
     messages = [mail(f"One\nFrom here\n>From there\n{token}"), mail("Win", **{"X-Gmail-Labels": "Spam"}), mail("Two")]
-    contents = [*map(bytes, messages), b"Subject: a\n\n\xe4\xf6\n"]
+    contents = [*map(bytes, messages), b"Content-Type: text/plain; charset=utf-8\n\n\xe4\xf6\n"]
     mailbox = b"".join(b"From a@b Fri May  3 10:00:00 2024\n" + content for content in contents)
     text, losses = converted("a.mbox", mailbox.replace(b"\n", end))
     rows = [json.loads(line)["text"] for line in text.split("\n")]
     assert rows == ["Fähre\n\nOne\nFrom here\nFrom there\n[secret]", "Fähre\n\nTwo"]
     assert "1 message in spam" in losses[0]
-    assert "number 4 (it states no encoding" in losses[-1]
-
-
-SEPARATOR = b"From a@b Fri May  3 10:00:00 2024\n"
+    assert "number 4 (it is not in the encoding" in losses[-1]
 
 
 @pytest.mark.parametrize("has_attachment", [False, True])
-@pytest.mark.parametrize("damaged", [b"", b"From \n", SEPARATOR[1:], b">" + SEPARATOR])
+@pytest.mark.parametrize("damaged", [b"", SEPARATOR[1:], b">" + SEPARATOR])
 def test_a_message_without_its_separator_is_reported(converted, damaged, has_attachment):
     first = mail("One")
     if has_attachment:
@@ -246,25 +222,6 @@ def test_rtf_keeps_what_its_formatting_says(converted, rtf, text):
     assert converted("a.rtf", rf"{{\rtf1\ansi{fonts}{rtf}}}")[0] == text
 
 
-def open_document(kind, body):
-    spaces = " ".join(
-        f'xmlns:{prefix}="urn:oasis:names:tc:opendocument:xmlns:{name}:1.0"'
-        for prefix, name in {"o": "office", "t": "text", "s": "style", "d": "drawing", "p": "presentation"}.items()
-    )
-    styles = (
-        '<s:style s:name="up"><s:text-properties s:text-position="super 58%"/></s:style>'
-        '<s:style s:name="T1" s:parent-style-name="up"/>'
-        '<s:style s:name="T2"><s:text-properties t:display="none"/></s:style>'
-    )
-    content = f"<o:automatic-styles>{styles}</o:automatic-styles><o:body><o:{kind}>{body}</o:{kind}></o:body>"
-    return zipped(
-        {
-            "mimetype": f"application/vnd.oasis.opendocument.{kind}",
-            "content.xml": f"<o:document-content {spaces}>{content}</o:document-content>",
-        }
-    )
-
-
 def test_open_document_files_give_their_visible_text(converted):
     line = '<t:p>10<t:span t:style-name="T1">6</t:span><t:span t:style-name="T2">7</t:span> m</t:p>'
     assert converted("a.odt", open_document("text", line)) == ("10⁶ m", ["hidden text is left out"])
@@ -276,25 +233,9 @@ def test_open_document_files_give_their_visible_text(converted):
 
 
 def test_slides_keep_raised_text_and_lose_hidden_slides(converted):
-    base = "http://schemas.openxmlformats.org"
-    kinds = f"{base}/officeDocument/2006/relationships"
-    spaces = f'xmlns="{base}/presentationml/2006/main" xmlns:a="{base}/drawingml/2006/main" xmlns:r="{kinds}"'
     runs = '<a:r><a:t>10</a:t></a:r><a:r><a:rPr baseline="30000"/><a:t>6</a:t></a:r>'
-    shapes = f"<cSld><spTree><sp><txBody><a:p>{runs}</a:p></txBody></sp></spTree></cSld>"
-
-    def links(kind, *targets):
-        each = (f'<Relationship Id="r{n}" Type="{kinds}/{kind}" Target="{to}"/>' for n, to in enumerate(targets))
-        return f'<Relationships xmlns="{base}/package/2006/relationships">{"".join(each)}</Relationships>'
-
-    order = '<sldIdLst><sldId r:id="r0"/><sldId r:id="r1"/></sldIdLst>'
-    files = {
-        "_rels/.rels": links("officeDocument", "ppt/presentation.xml"),
-        "ppt/presentation.xml": f"<presentation {spaces}>{order}</presentation>",
-        "ppt/_rels/presentation.xml.rels": links("slide", "slides/a.xml", "slides/b.xml"),
-        "ppt/slides/a.xml": f"<sld {spaces}>{shapes}</sld>",
-        "ppt/slides/b.xml": f'<sld {spaces} show="0">{shapes}</sld>',
-    }
-    assert converted("a.pptx", zipped(files)) == ("10⁶", ["hidden text is left out"])
+    shape = f"<sp><txBody><a:p>{runs}</a:p></txBody></sp>"
+    assert converted("a.pptx", slides(shape, hidden=shape)) == ("10⁶", ["hidden text is left out"])
 
 
 NESTED_MAIL = "".join(f"Content-Type: multipart/mixed; boundary={n}x\n\n--{n}x\n" for n in range(40))
@@ -305,7 +246,6 @@ FAULTS = {
     "tables.html": ("<table><tr><td>" * 200 + "a", "nested more than 300"),
     "tags.html": ("<" * 1_000_001, "more than 1,000,000 tags"),
     "wrong.html": ("<meta charset=utf-8>Fähre".encode("cp1252"), "not in the encoding utf-8"),
-    "unstated.html": ("Паром".encode("cp1251"), "states no encoding"),
     "app.html": ("<div id=root></div><script>go()</script>", "if a script fills the page"),
     "deep.eml": (NESTED_MAIL, "nested more than 30"),
     "note.eml": ("At six.", "no headers"),
@@ -383,7 +323,7 @@ def test_html_can_be_trained_as_source_code(site):
 def test_an_earlier_run_keeps_its_raw_pages_and_is_warned(site):
     found = survey(site)
     assert names(found) >= {"Tides.html", "Tides_files/frame.html", "styles/site.css"}
-    assert any("Tides.html (8" in warning and "protocol 11" in warning for warning in found.warnings)
+    assert any("Tides.html (8" in warning and "protocol 12" in warning for warning in found.warnings)
 
 
 def test_mail_is_called_personal_and_a_list_of_passwords_is_left_out(tmp_path):

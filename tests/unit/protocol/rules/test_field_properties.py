@@ -91,6 +91,7 @@ def test_the_first_versions():
         Feature(6, "data", "reader", above=2),
         Feature(7, "data", "reader", above=3),
         Feature(12, "data", "reader", above=4),
+        Feature(12, "data", "converters", above=3),
         Feature(7, "model", "license_hash", is_any_value=True),
         Feature(8, "data", "sampling", is_any_value=True),
         Feature(8, "data", "mix_mb", is_any_value=True),

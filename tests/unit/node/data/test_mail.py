@@ -1,0 +1,188 @@
+"""Mail gives its writer's words, without discarded mail, earlier mail, addresses and links."""
+
+import functools
+import json
+
+import pytest
+
+from atoll.node.data.conversion.mail_masks import masked
+from atoll.node.data.conversion.output import THIRD, Unreadable
+from atoll.node.data.shared_exports import conversion_notes, export_warnings
+
+from .chats import config
+from .inputs import put
+from .originals import survey
+from .visible_files import SEPARATOR, convert_as, mail
+
+
+@pytest.fixture
+def converted(tmp_path):
+    return functools.partial(convert_as, tmp_path)
+
+
+def mailbox(*headers, separator=SEPARATOR):
+    """Return a message for each line of headers. Its text has its position."""
+    messages = (line.encode() + b"\n" + bytes(mail(f"Number {at}.")) for at, line in enumerate(headers))
+    return b"".join(separator + message + b"\n" for message in messages)
+
+
+def bodies(text):
+    return [json.loads(line)["text"].partition("\n\n")[2] for line in text.split("\n")]
+
+
+@pytest.mark.parametrize(
+    "header",
+    [
+        "X-Gmail-Labels: Geöffnet,Papierkorb",
+        "X-Gmail-Labels: =?UTF-8?Q?Archiv=C3=A9s,Corbeille?=",
+        "X-Gmail-Labels: =?UTF-8?B?44K044Of?=\n =?UTF-8?B?566x?=",
+        'X-Gmail-Labels: "Tides, ferries",\n Drafts',
+        "X-Gmail-Labels: [Imap]/Trash",
+        "X-Gmail-Labels: Корзина",
+        "X-Mozilla-Draft-Info: internal/draft; vcard=0",
+        "X-Mozilla-Status2: 00200000",
+        "X-Unsent: 1",
+    ],
+)
+def test_discarded_mail_is_left_out(converted, header):
+    content = mailbox("X-Gmail-Labels: Inbox,Trash collection", header)
+    text, losses = converted("a.mbox", content)
+    assert bodies(text) == ["Number 0."]
+    assert losses == ["left out 1 message in spam or trash, or among the drafts"]
+    assert len(bodies(converted("a.mbox", content, THIRD)[0])) == 2
+    with pytest.raises(Unreadable, match="spam, deleted or a draft"):
+        converted("a.eml", header.encode() + b"\n" + bytes(mail("One")))
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["Trash.mbox", "Junk.mbox/mbox", "Entwu\u0308rfe.mbox", "Deleted Items/a.eml", "Trash.sbd/Old.mbox", "Trash"],
+)
+def test_a_mailbox_of_discarded_mail_is_left_out(tmp_path, name):
+    kept = "All mail Including Spam and Trash.mbox"
+    content = mailbox("To: b@example.org")
+    folder = put(tmp_path / "in", {kept: content, "drafts/plan.txt": "Sail at six.", name: content + b"More\n"})
+    found = survey(folder, converters=4)
+    assert {file.name for file in found.index.files} == {f"{kept}.jsonl", "drafts/plan.txt"}
+    assert any("named like spam, trash or drafts" in warning for warning in found.selection.warnings)
+    assert len(survey(folder, converters=3).index.files) == 3
+
+
+def test_a_mailbox_that_the_shell_has_named_is_left_out_too(tmp_path):
+    folder = put(tmp_path / "in", {"Inbox.mbox": mailbox("To: a"), "Trash.mbox": mailbox("To: b")})
+    found = survey("|".join(map(str, folder.iterdir())), converters=4)
+    assert [file.name for file in found.index.files] == ["Inbox.mbox.jsonl"]
+
+
+def test_the_labels_and_mailboxes_that_are_used_are_counted(tmp_path):
+    labels = ["Inbox,Sbwriel", "Inbox", "Trash,Old"]
+    folder = put(tmp_path / "in", {"a.mbox": mailbox(*(f"X-Gmail-Labels: {each}" for each in labels))})
+    report = "are in a.mbox (2), with the labels Inbox (2), Sbwriel (1);"
+    assert any(report in warning for warning in survey(folder, converters=4).selection.warnings)
+
+
+@pytest.mark.parametrize("part", ["", "Takeout", "Takeout/Gmail"])
+def test_only_the_mail_of_a_takeout_is_used(tmp_path, part):
+    files = {
+        "Takeout/Gmail/Alle E-Mails.mbox": mailbox("X-GM-THRID: 1"),
+        "Takeout/Gmail/Nutzereinstellungen/Blockiert.json": '{"addresses": ["eve@example.org"]}',
+        "Takeout/Kontakte/Alle.vcf": "BEGIN:VCARD\nFN:Eve\nEND:VCARD\n",
+        "Takeout/archive_browser.html": "<p>Archive for ann@example.org",
+    }
+    found = survey(put(tmp_path / "in", files) / part, converters=4)
+    assert [file.name.rpartition("/")[2] for file in found.index.files] == ["Alle E-Mails.mbox.jsonl"]
+
+
+@pytest.mark.parametrize("end", [b"\n", b"\r\n"])
+@pytest.mark.parametrize("separator", [b"From \n", b"From - \n", b"From ann@example.org\n"])
+def test_a_separator_needs_no_date(converted, separator, end):
+    content = mailbox("X-Mozilla-Status: 0001", "X-Mozilla-Status: 0009", "To: b", separator=separator)
+    assert bodies(converted("a.mbox", content.replace(b"\n", end))[0]) == ["Number 0.", "Number 2."]
+
+
+BOB = "Bob <bob@example.org>"
+HISTORIES = [
+    (f"---- Neges ymlaen ----\nPwnc: Fferi\nDyddiad: 3 Mai 2024 10:00\nOddi wrth: {BOB}\nAt: Ann\n\nWhen?", "plain"),
+    (f"Oddi wrth: {BOB}\nDyddiad: 3 Mai 2024 10:00\nAt: Ann\nPwnc: Fferi\n\nWhen?", "plain"),
+    ("Lähettäjä: Bob\nPäivämäärä: 3. toukokuuta 2024\nVastaanottaja: Ann\nAihe: Lautta\n\nWhen?", "plain"),
+    (f"差出人：{BOB}\n日付：2024年5月3日 10:00\n\nWhen?", "plain"),
+    (f"----- Viesti ----- Keneltä: {BOB}Aika: 3.5.2024 10:00Aihe: Lautta\nWhen?", "plain"),
+    (f"\ufeff{BOB} kirjoitti 03.05.2024 10.00:\n\n    When?", "plain"),
+    ("On Fri, 3 May 2024 at 10:00, Bob\n<bob@example.org> wrote:\n\nWhen?", "plain"),
+    ("<hr><div id=divRplyFwdMsg><b>Oddi wrth:</b> Bob</div><p>When?", "html"),
+    ("<div style='border:none;border-top:solid #E1E1E1 1.0pt'><p><b>Oddi wrth:</b> Bob</div><p>When?", "html"),
+    ("<br>---- Neges ----<table class=moz-email-headers-table><tr><th>Pwnc:<td>Fferi</table>When?", "html"),
+    ("<div class=moz-forward-container>When?</div>", "html"),
+    ("<div class=gmail_quote><div class=gmail_attr>Neges</div>When?</div>", "html"),
+]
+
+
+@pytest.mark.parametrize(("history", "subtype"), HISTORIES)
+def test_an_earlier_mail_is_left_out_in_any_language(converted, history, subtype):
+    text, losses = converted("a.eml", bytes(mail(f"At six.\n\n{history}", subtype)))
+    assert (text, losses) == ("Fähre\n\nAt six.", ["left out all below the head of an earlier mail in 1 message"])
+
+
+def test_words_within_the_container_of_a_forwarded_mail_stay(converted):
+    body = "<div class=moz-forward-container>At six.<table class=moz-email-headers-table><td>Bob</table>When?</div>"
+    assert converted("a.eml", bytes(mail(body, "html")))[0] == "Fähre\n\nAt six."
+
+
+def test_a_forwarded_mail_without_any_mark_is_reported(converted):
+    assert "forwarded text may remain" in converted("a.eml", bytes(mail("When?", Subject="WG: Fähre")))[1][0]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "On 3 May the surveyor wrote:",
+        "On 3 May 2024 the surveyor wrote:",
+        "On 3 May 2024 at 10:00 the surveyor wrote:",
+        "On 3 May 2024, Mr Hale wrote:",
+        "Am 3. Mai um 10:00 schrieb der Gutachter:",
+        "--- Original recipe ---",
+        "From: Dover\nTo: Calais\nDate: 3 May 2024 10:00",
+        "Event: Regatta\nWhen: 3 May 2024 10:00\nWhere: Pier\nContact: ann@example.org",
+    ],
+)
+def test_the_writers_own_words_stay(converted, line):
+    text, losses = converted("a.eml", bytes(mail(f"Hello.\n\n{line}\n\nThe hull is sound.")))
+    assert (text, losses) == (f"Fähre\n\nHello.\n\n{masked(line)}\n\nThe hull is sound.", [])
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("Open https://shop.example/reset?token=a1b2.", "Open [link]."),
+        ("(www.shop.example/r/a1b2) or shop.example/reset?t=x", "([link]) or [link]"),
+        ("<https://shop.example/reset?to\nken=abc> now", "<[link]> now"),
+        (f"https://shop.example/{'a' * 50}\nb7c8d9e0f1\nThanks", "[link]\nThanks"),
+        ("詳細はhttps://shop.example/検索?t=1をご覧ください。", "詳細は[link]をご覧ください。"),
+        ("jo%40example.org, jo [at] example [dot] org, jo(at)example.org", "[address], [address], [address]"),
+        ("jo at example dot org, jo.lee at example.org", "[address], [address]"),
+        ("Ask jo at example.org.", "Ask jo at [address]."),
+        ("o'hara@example.org and jörg@bücher.example", "[address] and [address]"),
+        ("ご質問はjo@example.orgまでお願いします。", "ご質問は[address]までお願いします。"),
+        ("请发邮件到jo＠example.org联系我们", "请发邮件到[address]联系我们"),
+        ("jo@example.org로 보내세요", "[address]로 보내세요"),
+        ("Look at setup.py at 5.30 pm, for 3 @ 4.50 and/or 12.5km/h.", None),
+    ],
+)
+def test_addresses_and_links_are_replaced_without_their_neighbours(text, expected):
+    assert masked(text) == (expected or text)
+
+
+def test_a_subject_is_decoded_as_a_mail_program_does(converted):
+    content = b"Subject: Re: =?iso-2022-jp?B?GyRCLSEbKEI=?= =?gb2312?Q?=86=B4?= 5\n\nAt six."
+    assert converted("a.eml", content)[0] == "Re: ①喆 5\n\nAt six."
+
+
+@pytest.mark.parametrize(("converters", "is_warned"), [(None, True), (3, True), (4, False)])
+def test_an_earlier_run_that_shares_mail_is_warned(tmp_path, converters, is_warned):
+    folder = put(tmp_path / "in", {"a.mbox": mailbox("To: b")})
+    pinned = survey(folder, converters=converters).index.encode()
+    data = config(reader=4, sampling=3, path=str(folder), converters=converters)
+    warnings = export_warnings(data, pinned)
+    assert ["may share spam, deleted mail" in warning for warning in warnings] == [True] * is_warned
+    assert all(f"data.converters={converters or 2} --save" in warning for warning in warnings)
+    assert len(conversion_notes(data, pinned)) == (converters is not None)
