@@ -30,6 +30,8 @@ _NAMES_MAIL = re.compile(_SENT_OR_SUBJECT, re.I)
 _ADDRESS = re.compile(r"\w@[\w-]++\.\w")
 _TIME = re.compile(r"\d:\d\d|\d{4},? (?:\w{1,4}\.? )?\d\d?\.\d\d")
 _DATE = re.compile(r"\b(?:19|20)\d\d(?!\d)|\d[/.-]\d\d?[/.-]\d\d")
+_START_OF_A_SPAN = re.compile(r"\s*\d[^@]*$")
+"""The value in "From: 9:00" or "From: 3 May"."""
 _RULE = re.compile(r"-{3,}+ ?[^-].{0,80}?---|_{8,}$|-{8,}$")
 _TITLE = re.compile(
     r"(?i)-{2,20} ?(?:original[ -]?(?:message|e?-?mail|nachricht|appointment)|forwarded|ursprüngliche nachricht"
@@ -38,9 +40,13 @@ _TITLE = re.compile(
     r"|begin forwarded message:"
 )
 _OPENING = re.compile(r"(?i)(?:--- )?(?:on|am|le|el|il|op|em) .*\d")
-_NAMED_WRITER = re.compile(
-    r"(?:, \S+|[\d,M] (?:[^\Wa-z\d]|\")\S*(?: \S+){0,4}) (?:wrote|a écrit|escribió|escreveu|ha scritto)\s?:$"
-    r"|(?:schrieb|schreef) [^\Wa-z].*:$"
+_WRITER = re.compile(
+    r".*\d(?: ?[AaPp]\.?[Mm]\.?)?,? (?P<before>\S.*) (?:wrote|a écrit|escribió|escreveu|ha scritto)\s?:$"
+    r"|.* (?:schrieb|schreef) (?P<after>\S.*):$"
+)
+_DESCRIPTION = re.compile(
+    r"(?:the|an?|my|our|your|his|her|their|he|she|they|we|I|der|die|das|eine?|mir|uns|meine?|unsere?|er|sie|ich|le|la"
+    r"|notre|mon|ma|el|mi|nuestr[oa]|il|de|het|mijn|onze|o)(?: |$)|l'"
 )
 """A program writes a name, as in "10:00, Bob wrote:". A person writes "the surveyor wrote:"."""
 _REPLY_IDS = re.compile(
@@ -127,7 +133,9 @@ def _is_header_block(lines: list[str]) -> bool:
     if len(fields) < 2:
         return False
     names, values = [name for name, _ in fields], [value for _, value in fields]
-    senders = [value for name, value in fields[:4] if _NAMES_SENDER.fullmatch(name)]
+    senders = [
+        value for name, value in fields[:4] if _NAMES_SENDER.fullmatch(name) and not _START_OF_A_SPAN.match(value)
+    ]
     has_mail_field = any(map(_NAMES_MAIL.fullmatch, names))
     is_first_known = _NAMES_SENDER.fullmatch(names[0]) or _NAMES_MAIL.fullmatch(names[0]) or names[0].lower() == "date"
     if senders and is_first_known:
@@ -151,10 +159,12 @@ def _is_attribution(lines: list[str], is_reply: bool) -> bool:
         return True
     if not _OPENING.match(line):
         return False
-    if _ADDRESS.search(line):
+    has_address = _ADDRESS.search(line) is not None
+    if has_address and (has_time or ">" in line):
         return (has_time or has_date) and _WROTE.search(re.sub(r"[@\d]", "", line)) is not None
-    is_of_a_program = has_time or (has_date and (is_reply or line.startswith("---")))
-    return is_of_a_program and _NAMED_WRITER.search(line) is not None
+    is_of_a_program = has_time or (has_date and (is_reply or has_address or line.startswith("---")))
+    writer = _WRITER.match(line)
+    return is_of_a_program and writer is not None and not _DESCRIPTION.match(writer["before"] or writer["after"])
 
 
 def without_quotes(text: str) -> str:

@@ -24,15 +24,16 @@ _ADDRESS = re.compile(
     rf"{_NAME}{_AT}{_DOMAIN}"
     rf"|{_NAME} (?:@|AT) {_DOMAIN}"
     rf"|{_NAME} at {_LABEL}(?: dot {_LABEL}){{1,5}}"
+    rf"|(?<![\w.+-])[A-Za-z0-9.+-]{{1,64}}+_at_{_DOMAIN}"
     # Nothing shows where a name or a domain in such a script ends, so only a few letters are taken.
     rf"|(?:{_NAME}|{_UNSPACED_LETTER}{{1,4}})@"
-    rf"(?:{_DOMAIN}|{_UNSPACED_LETTER}{{1,20}}\.(?:[a-z.]*[a-z]|{_UNSPACED_LETTER}{{2}}))"
+    rf"(?:{_DOMAIN}|{_UNSPACED_LETTER}{{1,20}}\."
+    r"(?:[a-z.]*[a-z]|中国|中國|公司|网络|香港|台灣|台湾|日本|한국|ไทย))"
 )
-_SPELLED = re.compile(
-    rf"(?P<name>{_NAME})(?P<at>\sat\s)(?:[a-z0-9-]{{1,63}}+\.){{1,10}}"
-    r"(?:com|org|net|edu|gov|mil|int|info|biz|name|dev|app|email|example|(?!js|ts|py|md|sh|rb|cs|am|pm)[a-z]{2})"
-    r"(?![a-z0-9(/-]|\.[a-z])"
-)
+_TOP_LEVEL = r"(?:com|org|net|edu|gov|mil|int|info|biz|name|dev|app|example|(?!js|ts|py|md|sh|rb|cs|am|pm|kg)[a-z]{2})"
+"""The ends of domains that are no usual units or suffixes of files."""
+_HOST = rf"(?:[A-Za-z0-9-]{{1,63}}+\.){{1,10}}(?:{_TOP_LEVEL}|COM|ORG|NET|EDU)"
+_SPELLED = re.compile(rf"(?P<name>{_NAME})(?P<at>\sat\s){_HOST}(?![A-Za-z0-9(/-]|\.[a-z])")
 
 _OF_A_LINK = rf"""(?:[^\s<>"“”«»{_UNSPACED}]|{_UNSPACED_LETTER}{{1,100}}+(?=[/?&=#]))"""
 _START = r"(?:(?<![a-z])[a-z][a-z0-9+]{1,15}://|(?<![a-z0-9@.])www\.)"
@@ -41,8 +42,8 @@ _LINK = re.compile(
     # A program that wraps lines breaks a long link, and its rest then fills lines of its own.
     rf"|{_START}[!-~]{{50,2000}}+(?:\n(?!{_START})(?=[!-~]*[\d=&%])[\w%&=?/+.~#-]{{6,}}+$)+"
     rf"|{_START}{_OF_A_LINK}++"
-    rf"|(?<![a-z0-9@./-])(?:[a-z0-9-]{{1,63}}+\.){{1,10}}[a-z]{{2,20}}(?::\d+)?"
-    rf"(?=[/?][!-~]{{0,200}}?[\d=])[/?]{_OF_A_LINK}++",
+    # Without a scheme, only a query or a number shows that a path may be personal.
+    rf"|(?<![a-z0-9@./-])(?-i:{_HOST})(?::\d+)?(?=[/?][!-~]{{0,200}}?[\d=])[/?]{_OF_A_LINK}++",
     re.I | re.M,
 )
 

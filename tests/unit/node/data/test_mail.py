@@ -140,6 +140,9 @@ def test_a_forwarded_mail_without_any_mark_is_reported(converted):
         "On 3 May 2024 at 10:00 the surveyor wrote:",
         "On 3 May 2024, Mr Hale wrote:",
         "Am 3. Mai um 10:00 schrieb der Gutachter:",
+        "On 3 May 2024 the surveyor (jo@example.org) wrote:",
+        "From: 9:00\nTo: 17:00\nSubject: Knots",
+        "On 3 May, 10:00, our surveyor wrote:",
         "--- Original recipe ---",
         "From: Dover\nTo: Calais\nDate: 3 May 2024 10:00",
         "Event: Regatta\nWhen: 3 May 2024 10:00\nWhere: Pier\nContact: ann@example.org",
@@ -165,6 +168,8 @@ def test_the_writers_own_words_stay(converted, line):
         ("ご質問はjo@example.orgまでお願いします。", "ご質問は[address]までお願いします。"),
         ("请发邮件到jo＠example.org联系我们", "请发邮件到[address]联系我们"),
         ("jo@example.org로 보내세요", "[address]로 보내세요"),
+        ("jo_at_example.org", "[address]"),
+        ("Node.js/v18 and Mr.Smith/3 東京で@田中さん.こんにちは", None),
         ("Look at setup.py at 5.30 pm, for 3 @ 4.50 and/or 12.5km/h.", None),
     ],
 )

@@ -87,6 +87,21 @@ def test_an_edited_document_is_reported_and_the_run_keeps_its_text(host):
     assert kept.read_text("utf-8").startswith("Tides")
 
 
+@pytest.mark.parametrize("is_earlier", [False, True])
+def test_each_start_says_how_to_read_the_shared_mail(host, is_earlier):
+    put(
+        Path("mail"),
+        {f"{number}.eml": f"Subject: Tides\n\n{f'High water is at {number}. ' * 400}" for number in range(9)},
+    )
+    words = [*SMALL, "--data", "mail", *(["--set", "data.converters=3"] if is_earlier else [])]
+    for started in (host(*words), host(*words)):
+        assert ("may share spam" in started.err) == is_earlier
+        (line,) = [line for line in started.out.splitlines() if "--save" in line and "volunteers get" in line]
+    assert run(shlex.split(line.split("`")[1])[1:]) == 0
+    shared = {file.read_bytes() for file in (started.server.folder.files / "converted").iterdir()}
+    assert {file.read_bytes() for file in Path("shared-text").iterdir()} == shared
+
+
 def test_a_deleted_file_is_a_change_too(host):
     served_once(host)
     Path("corpus/rows.jsonl").unlink()
