@@ -265,7 +265,7 @@ def _formatted(text: str, tag: str, style: Style) -> str:
     if display in _BLOCK_DISPLAYS or tag in ("td", "th"):
         return f"\n{text}\n"
     if level := _LEVELS.get(tag) or _LEVELS.get(style.get("vertical-align", "")):
-        return at_level(text, level)
+        return at_level(text.replace(_GAP, ""), level)
     if tag == "q":
         return f"“{text}”"
     is_box = tag in _BLOCKS or tag == "button" or display.startswith(("inline-", "table-"))

@@ -55,6 +55,7 @@ ARTICLE = "High water is at six. " * 30
         ("<p>In <span epub:type=pagebreak>12</span>1815", "In 1815", "In 121815"),
         ("<p>In 1815<span style='float:right'>12</span>", "In 1815 12", "In 181512"),
         ("<p><span style='float:left'>T</span>ides of 1<b>8</b>15", "Tides of 1815", "Tides of 1815"),
+        ("10<sup><span style='margin:1px'>6</span></sup>", "10⁶", "10⁶"),
         ("<table><tr><td>Tides<td class=pageno>12</table>", "Tides\t12", "Tides\t12"),
         ("a<nav><div><a href=/>Home</a></nav><p>b", "a\nb", "a"),
         (f"a<nav><p>{ARTICLE}", f"a\n{ARTICLE.strip()}", "a"),

@@ -35,7 +35,7 @@ def own_cache(tmp_path, monkeypatch):
 def converted(tmp_path):
     def text_and_losses(name, content, version=VERSION):
         path = put(tmp_path, {name: content}) / name
-        parts, losses = convert(path, kind_of(path), version)
+        parts, losses, _ = convert(path, kind_of(path), version)
         return "".join(part.read_text("utf-8") for part in parts.values()).rstrip("\n"), losses
 
     return text_and_losses

@@ -12,6 +12,7 @@ import pytest
 from atoll.__main__ import run
 from atoll.node.data.selection import as_released
 from atoll.node.monitor import status
+from atoll.node.monitor.command_warnings import HANDED_OVER
 from atoll.protocol.base.state_folder import StateFolder
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.address import RunAddress
@@ -88,14 +89,16 @@ def test_an_edited_document_is_reported_and_the_run_keeps_its_text(host):
 
 
 @pytest.mark.parametrize("is_earlier", [False, True])
-def test_each_start_says_how_to_read_the_shared_mail(host, is_earlier):
+def test_each_start_says_how_to_read_the_shared_mail(host, monkeypatch, is_earlier):
     put(
         Path("mail"),
         {f"{number}.eml": f"Subject: Tides\n\n{f'High water is at {number}. ' * 400}" for number in range(9)},
     )
     words = [*SMALL, "--data", "mail", *(["--set", "data.converters=3"] if is_earlier else [])]
-    for started in (host(*words), host(*words)):
-        assert ("may share spam" in started.err) == is_earlier
+    for _ in range(2):
+        monkeypatch.delenv(HANDED_OVER, raising=False)  # A real start does not inherit the warnings of the last one.
+        started = host(*words)
+        assert (started.out + started.err).count("may share spam") == is_earlier
         (line,) = [line for line in started.out.splitlines() if "--save" in line and "volunteers get" in line]
     assert run(shlex.split(line.split("`")[1])[1:]) == 0
     shared = {file.read_bytes() for file in (started.server.folder.files / "converted").iterdir()}
