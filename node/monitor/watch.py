@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -88,32 +88,41 @@ class NodeWatch(Watch):
         reachable: bool = True,
         phases: PhaseLog | None = None,
     ) -> None:
-        """Serve and monitor while ``work`` runs.
+        """Await ``work`` inside :meth:`serving`."""
+        with contextlib.closing(work):
+            async with self.serving(session, address, reachable=reachable, phases=phases):
+                await work
+
+    @contextlib.asynccontextmanager
+    async def serving(
+        self, session: OpenSession, address: str, *, reachable: bool = True, phases: PhaseLog | None = None
+    ) -> AsyncIterator[None]:
+        """Serve and monitor during the block.
 
         Args:
-            work: The peer's main work.
             session: The peer's session.
             address: The run address. Its bootstrap peers may poll this peer even if an access list omits them.
             reachable: Whether the peer accepts connections.
             phases: The run's transitions and announcements, which the session keeps up to date.
         """
-        with contextlib.closing(work):
-            run, manifest, self._session = RunAddress.parse(address), session.manifest.first, session
-            admits = may_watch(manifest, phases, run, session.transport.passes)
-            feed = Feed(session.transport, session.store, admits, reachable=reachable, is_observer=self._is_observer)
-            self._feed = feed
-            if self._resources is not None:
-                feed.on_event(self._resources)
-            await feed.start()
-            sources = Sources(session.transport, session.signer, manifest, session.folder, lambda: run, phases)
-            sources.feed = feed
-            sources.is_data_shared = self._is_data_shared
-            if session.audits is not None:
-                sources.audit_book = session.audits.book
-            async with self.watching(sources, session.log.write):
-                await work
-                if ending().signal is None:
-                    await feed.drain(DRAIN)
+        run = RunAddress.parse(address)
+        manifest = session.manifest.first
+        self._session = session
+        admits = may_watch(manifest, phases, run, session.transport.passes)
+        feed = Feed(session.transport, session.store, admits, reachable=reachable, is_observer=self._is_observer)
+        self._feed = feed
+        if self._resources is not None:
+            feed.on_event(self._resources)
+        await feed.start()
+        sources = Sources(session.transport, session.signer, manifest, session.folder, lambda: run, phases)
+        sources.feed = feed
+        sources.is_data_shared = self._is_data_shared
+        if session.audits is not None:
+            sources.audit_book = session.audits.book
+        async with self.watching(sources, session.log.write):
+            yield
+            if ending().signal is None:
+                await feed.drain(DRAIN)
 
 
 def logger_arguments(options: WatchOptions) -> list[str]:

@@ -3,35 +3,37 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import (
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    asynccontextmanager,
+    closing,
+    contextmanager,
+    nullcontext,
+)
 from dataclasses import replace
-from functools import cache, partial
-from typing import Any
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 from atoll.monitoring.results.answers import write_prompts
-from atoll.node.islands.device_survey import survey_devices
-from atoll.node.islands.ranks.local_ranks import offered_devices, sharding_devices
-from atoll.node.islands.ranks.world import World, open_world
-from atoll.node.monitor.console import ConsoleEcho, several
+from atoll.node.islands.ranks.world import open_world
+from atoll.node.monitor.console import ConsoleEcho
 from atoll.node.monitor.watch import NodeWatch
-from atoll.node.training.fallbacks import NO_PEER_TO_PEER
-from atoll.protocol.base.errors import ResourceError, RunOver, TicketRefused
-from atoll.protocol.base.event_log import EventLog
+from atoll.protocol.base.errors import RunOver, TicketRefused
 from atoll.protocol.base.shutdown import aside, ending, on_signals
 from atoll.protocol.base.state_folder import folder_error
-from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.storage.store import Store
 from atoll.protocol.wire.address import RunAddress
 
 from .checkpoint_command import CheckpointCommand, CommandOptions
-from .checks.arrangement import arrange, cards_of, is_open, link_finding
-from .checks.resources import check_before_waiting, check_resources
+from .checks.resources import check_before_waiting
 from .duties.progress import IDLE, PROGRESS_EVERY, UseOfTime
 from .exporter import EXPORTS, LEAVING, MAX_CONTRIBUTORS, Waiting
+from .life import live
+from .machine import Machine
 from .member import run_member
 from .model_jobs.job import ModelJob
 from .model_jobs.publisher import Publisher, PublishOptions, describe_storage
@@ -39,133 +41,139 @@ from .names import public_name
 from .observer import observe
 from .options import Finish, NodeOptions, ObserverOptions
 from .owner_limits import why_resting
+from .participant import Participant
 from .peer_runner import CUT_OFF, IN_ORDER, run_peer, saving_every
 from .removal import until_removed
 from .session import Session, log_exit, saying_farewell, telling_failure
 from .session_start import SessionOptions, start_session
 
+if TYPE_CHECKING:
+    from .session import HostCheck
+    from .stages.stage_box import StageBox
+    from .training_node import TrainingNode
+
 __all__ = [
-    "CUT_OFF", "EXPORTS", "IDLE", "IN_ORDER", "LEAVING", "MAX_CONTRIBUTORS", "PROGRESS_EVERY", "UseOfTime", "Waiting",
-    "run_node", "run_observer", "run_peer", "saving_every",
-]  # fmt: skip
+    "CUT_OFF",
+    "EXPORTS",
+    "IDLE",
+    "IN_ORDER",
+    "LEAVING",
+    "MAX_CONTRIBUTORS",
+    "PROGRESS_EVERY",
+    "UseOfTime",
+    "Waiting",
+    "run_node",
+    "run_observer",
+    "run_peer",
+    "saving_every",
+]
 
 
 async def run_node(options: NodeOptions) -> int:
     """Take part in a run until it ends or a signal arrives, and return the exit code. Raises AtollError."""
-    with closing(ConsoleEcho(options.log, is_verbose=options.is_verbose)) as echo, ExitStack() as at_exit:
-        echo.tell_waits("devices")
-        offered, left_out = await offered_devices(options.device, options.world)
-        is_undecided = is_open(options) and len(offered) + left_out > 1
-        arranged: list[str] = []  # The cards that the first check chooses. The node holds this very list.
-
-        @cache
-        def ranks() -> list[str]:
-            """Return the devices of a node that is no box. On a single machine, only the manifest tells."""
-            return sharding_devices(
-                offered, options.device, options.world, is_single=options.encode == "device",
-                on_warning=lambda message: echo({"t": time.time(), "event": "warning", "message": message}),
-            )  # fmt: skip
-
-        async def check(manifest: Manifest, store: Store, log: EventLog, **more: Any) -> Any:
-            nonlocal is_undecided
-            if is_undecided and not manifest.stage_manifests:  # Only now is the size of any model known.
-                arranged[:] = await _arranged(manifest, options, log)
-                is_undecided = False
-            checked = replace(options, device=arranged[0]) if len(arranged) == 1 else options
-            processes = len(arranged or ranks())
-            return await check_resources(checked, manifest, store, log, processes=processes, machines=machines, **more)
-
-        async def train(session: Session, name: str) -> None:
-            at_exit.pop_all()  # A node that has queued again says farewell only once.
-            at_exit.enter_context(saying_farewell(session, options.address, echo))
-            is_box = session.manifest.has_boxes and machines == 1
-            if is_box and left_out:
-                message = f"this box leaves out {several(left_out, 'GPU')} with less memory or another precision"
-                session.event("warning", message=f"{message}; --gpus {len(offered) + left_out} uses all")
-            devices = offered if is_box else (arranged or ranks())
-            node_world: World | None = None
-            if machines > 1:
-                node_world = world
-            elif len(devices) > 1:
-                node_world = World(devices)
-            await _train(
-                session,
-                name,
-                options=replace(options, device=devices[0]),
-                world=node_world,
-                check=check,
-                echo=echo,
-                arranged=arranged,
-            )
-
-        if options.world.is_member:
-            echo.tell_waits()  # Machine 0 runs the peer, and a member words its own waits.
-            return await run_member(options, ranks(), echo)
-        machines, run = options.world.machines, RunAddress.parse(options.address).run_id.hex()
-        async with open_world(options.world, run, ranks()) if machines > 1 else nullcontext() as world:
-            attempt = partial(take_part, options, echo, train, check=check)
-            return await (attempt() if machines > 1 else _queueing_again(attempt, echo))
-
-
-async def _queueing_again(attempt: Callable[[], Awaitable[int]], echo: ConsoleEcho) -> int:
-    """Return the exit code of ``attempt``, which starts again whenever the node has lost a stranger's seat."""
     task = asyncio.current_task()
     assert task is not None
-    signals: AbstractContextManager[None] = nullcontext()
-    while True:
-        try:
-            with signals:
-                return await attempt()
-        except TicketRefused as error:
-            if error.reason != "lapsed" or ending().signal is not None:
-                raise
-            echo({"t": time.time(), "event": "warning", "message": f"{error}. Starting again"})
-        signals = on_signals(task.cancel)  # type: ignore[arg-type]  # The first attempt has left signals ignored.
+    async with AsyncExitStack() as stack:
+        echo = stack.enter_context(closing(ConsoleEcho(options.log, is_verbose=options.is_verbose)))
+        farewell = stack.enter_context(ExitStack())
+        echo.tell_waits("devices")
+        machine = await Machine.survey(options, on_warning=partial(_warn, echo))
+        if options.world.is_member:
+            echo.tell_waits()  # Machine 0 runs the peer, and a member words its own waits.
+            return await run_member(options, machine.ranks, echo)
+        if options.world.machines > 1:
+            run = RunAddress.parse(options.address).run_id.hex()
+            machine.world = await stack.enter_async_context(open_world(options.world, run, machine.ranks))
+
+        signals: AbstractContextManager[None] = nullcontext()
+        while True:  # One session for each admission.
+            try:
+                with signals:
+                    async with node_session(options, echo, check=machine.check) as session:
+                        farewell.pop_all()  # A node that has queued again says farewell only once.
+                        farewell.enter_context(saying_farewell(session, options.address, echo))
+                        node = _build_node(session, options, machine, echo)
+                        if isinstance(node, Participant):
+                            await live(session, node)
+                        else:
+                            await node.run()  # A box runs that loop for each of its devices.
+                return ending().code
+            except RunOver:  # The session has logged the end.
+                return 0
+            except TicketRefused as error:
+                if error.reason != "lapsed" or ending().signal is not None or options.world.machines > 1:
+                    raise
+                _warn(echo, f"{error}. Starting again")
+            signals = on_signals(task.cancel)  # type: ignore[arg-type]  # The first session has left signals ignored.
 
 
-async def _arranged(manifest: Manifest, options: NodeOptions, log: EventLog) -> Sequence[str]:
-    """Choose among several cards, say why, and return them. Without a choice, the default cards apply."""
-    try:
-        cards = cards_of(await aside(survey_devices), options.device)
-    except ResourceError:  # The trainer reports a broken device, with more detail.
-        return ()
-    if len(cards) < 2:
-        return ()
-    arrangement = await arrange(manifest, options, cards, lambda message: log.write("warning", message=message))
-    link = arrangement.link
-    if len(arrangement.devices) > 1 and link is not None and link.problem:
-        os.environ[NO_PEER_TO_PEER] = "1"  # The ranks inherit it.
-        log.write("warning", message=str(link_finding(link)))
-    log.write("island", message=arrangement.reason)
-    return arrangement.devices
+def _warn(echo: ConsoleEcho, message: str) -> None:
+    """Show a warning while there is no event log."""
+    echo({"t": time.time(), "event": "warning", "message": message})
 
 
-async def take_part(
-    options: NodeOptions, echo: Callable[[dict[str, Any]], None],
-    train: Callable[[Session, str], Coroutine[Any, Any, None]], *,
-    check: Callable[..., Awaitable[Any]] | None = None, box_pass: bytes = b"",
-) -> int:  # fmt: skip
-    """Open a node's session, await ``train`` with it and the node's name, and return the exit code.
+def _build_node(session: Session, options: NodeOptions, machine: Machine, echo: ConsoleEcho) -> TrainingNode | StageBox:
+    """Return the kind of node that suits the run and this machine's devices."""
+    from .stages.stage_box import StageBox
+    from .stages.stage_node import StageNode
+    from .training_node import TrainingNode
+
+    devices = machine.choose_devices(session)
+    options = replace(options, device=devices.names[0])
+    name = display_name(options, session)
+    if session.manifest.has_boxes and len(devices.names) > 1 and options.world.machines == 1:
+        return StageBox(session, options, name, devices.names, echo)
+    if session.manifest.stage_manifests:
+        return StageNode(session, options, name, devices)
+    return TrainingNode(session, options, name, devices, machine)
+
+
+def display_name(options: NodeOptions, session: Session) -> str:
+    """Return the name under which other peers see a node."""
+    return options.name if options.name is not None else public_name(session.signer.peer_id)
+
+
+@asynccontextmanager
+async def node_session(
+    options: NodeOptions,
+    echo: Callable[[dict[str, Any]], None],
+    *,
+    check: HostCheck | None = None,
+    box_pass: bytes = b"",
+) -> AsyncIterator[Session]:
+    """Join the run, and yield a node's session. The block is cancelled if the node is removed or loses its seat.
 
     The other arguments are those of :class:`.session_start.SessionOptions`.
+
+    Raises:
+        RunOver: The run has ended while the node waited for a seat.
     """
     watch = NodeWatch(options.watch, echo, is_data_shared=options.data is None)
     opening = SessionOptions(
-        address=options.address, state=options.state, listen=options.listen, announce=options.announce,
-        client_mode=options.client_mode, seed=options.seed, timeout=options.timeout, data=options.data,
-        val_data=options.val_data, echo=watch.on_event, caps=options.caps, check=check, name=options.name,
-        box_pass=box_pass, upnp=options.upnp, check_stranger=partial(check_before_waiting, options),
-        awaits_extension=options.finish is Finish.stay, why_resting=partial(why_resting, options),
-    )  # fmt: skip
-    try:
-        async with watch, start_session(opening) as session:
-            name = options.name if options.name is not None else public_name(session.signer.peer_id)
-            work = watch.during(
-                train(session, name), session, options.address, reachable=not options.client_mode, phases=session.phases
-            )
-            return await _logged(session, until_removed(session, work))
-    except RunOver:  # The session has logged the end.
-        return 0
+        address=options.address,
+        state=options.state,
+        listen=options.listen,
+        announce=options.announce,
+        client_mode=options.client_mode,
+        seed=options.seed,
+        timeout=options.timeout,
+        data=options.data,
+        val_data=options.val_data,
+        echo=watch.on_event,
+        caps=options.caps,
+        check=check,
+        name=options.name,
+        box_pass=box_pass,
+        upnp=options.upnp,
+        check_stranger=partial(check_before_waiting, options),
+        awaits_extension=options.finish is Finish.stay,
+        why_resting=partial(why_resting, options),
+    )
+    async with watch, start_session(opening) as session:
+        serving = watch.serving(session, options.address, reachable=not options.client_mode, phases=session.phases)
+        with _logging_exit(session):
+            async with until_removed(session), serving:
+                yield session
 
 
 async def run_observer(
@@ -182,11 +190,23 @@ async def run_observer(
         echo.tell_waits()
         watch = NodeWatch(options.watch, echo, is_data_shared=options.data is None, is_observer=True)
         opening = SessionOptions(
-            address=options.address, state=options.state, prefix="observer-", listen=options.listen,
-            announce=options.announce, seed=options.seed, timeout=options.timeout, data=options.data,
-            val_data=options.val_data, echo=watch.on_event, caps=options.caps, name=options.name, upnp=options.upnp,
-            needs_data=options.every > 0, defers_model=True, is_observer=True,
-        )  # fmt: skip
+            address=options.address,
+            state=options.state,
+            prefix="observer-",
+            listen=options.listen,
+            announce=options.announce,
+            seed=options.seed,
+            timeout=options.timeout,
+            data=options.data,
+            val_data=options.val_data,
+            echo=watch.on_event,
+            caps=options.caps,
+            name=options.name,
+            upnp=options.upnp,
+            needs_data=options.every > 0,
+            defers_model=True,
+            is_observer=True,
+        )
         async with watch, start_session(opening) as session:
             bootstrap = RunAddress.parse(options.address).peer_ids
             prompts = options.prompts if options.read_prompts is None else options.read_prompts(session.manifest)
@@ -202,35 +222,15 @@ async def run_observer(
                 jobs.append(Publisher(session, publish, bootstrap))
                 if options.log != "json":  # A server, which reads its observer's events, has said it already.
                     print(await aside(partial(describe_storage, session.manifest, publish.keep)), file=sys.stderr)
-            work = observe(session, options, *jobs)
-            return await _logged(session, watch.during(work, session, options.address, phases=session.phases))
+            with _logging_exit(session):
+                async with watch.serving(session, options.address, phases=session.phases):
+                    await observe(session, options, *jobs)
+            return ending().code
 
 
-async def _logged(session: Session, work: Coroutine[Any, Any, None]) -> int:
-    """Await ``work``, log an ``exit`` event however it ends, and return the exit code."""
+@contextmanager
+def _logging_exit(session: Session) -> Iterator[None]:
+    """Log an ``exit`` event, however the block ends."""
     with telling_failure(session.log):
-        await work
+        yield
     log_exit(session)
-    return ending().code
-
-
-async def _train(
-    session: Session,
-    name: str,
-    *,
-    options: NodeOptions,
-    world: World | None,
-    check: Callable[..., Awaitable[Any]],
-    echo: Callable[[dict[str, Any]], None],
-    arranged: Sequence[str] = (),
-) -> None:
-    from .stages.stage_box import StageBox
-    from .stages.stage_node import StageNode
-    from .training_node import TrainingNode
-
-    if session.manifest.has_boxes and world is not None and world.machines == 1:
-        await StageBox(session, options, name, world.devices, echo).run()
-    elif session.manifest.stage_manifests:
-        await StageNode(session, options, name, world).run()
-    else:
-        await TrainingNode(session, options, name, world, check=check, arranged=arranged).run()

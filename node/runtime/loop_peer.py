@@ -56,11 +56,12 @@ from .batch_check import BatchCheck
 from .checks.preflight import has_to_compile, prepare
 from .contributors import names_of
 from .duties.stay_awake import stay_awake_while
+from .life import follow
 from .names import public_name
 from .own_pc.sleep_lock import SleepLock
-from .peer_runner import run_peer, saving_every
+from .peer_runner import PeerOptions, open_peer, saving_every
 from .session import Session, log_exit, open_chains, started, telling_failure
-from .session_phases import export_base, final_state, follow
+from .session_phases import export_base, final_state
 from .session_start import SessionOptions, start_session
 
 POLL = 0.2
@@ -107,16 +108,23 @@ class LoopPeer:
             assert isinstance(request, Open)
             watch = NodeWatch(WatchOptions(), self._on_event, is_data_shared=True)
             options = SessionOptions(
-                address=request.address, state=Path(request.state), listen=request.listen, announce=request.announce,
-                client_mode=request.client, seed=request.seed, timeout=request.timeout, echo=watch.on_event,
-                needs_data=False, name=request.name, upnp=request.upnp,
-            )  # fmt: skip
+                address=request.address,
+                state=Path(request.state),
+                listen=request.listen,
+                announce=request.announce,
+                client_mode=request.client,
+                seed=request.seed,
+                timeout=request.timeout,
+                echo=watch.on_event,
+                needs_data=False,
+                name=request.name,
+                upnp=request.upnp,
+            )
             async with watch, start_session(options) as session:
                 with telling_failure(session.log):
-                    work = self._take_part(session, request, tasks)
-                    await watch.during(
-                        work, session, request.address, reachable=not request.client, phases=session.phases
-                    )
+                    is_reachable = not request.client
+                    async with watch.serving(session, request.address, reachable=is_reachable, phases=session.phases):
+                        await self._take_part(session, request, tasks)
                 self._session = None
                 log_exit(session)
             if self._is_over:
@@ -147,10 +155,14 @@ class LoopPeer:
         memory = _enlarged(self._memory, sum(map(math.prod, spec.inventory.averaged.values())))
         self._send(
             Opened(
-                number=request.number, inventory=spec.inventory, frozen_file=str(frozen) if frozen else None,
-                manifest=to_toml(manifest), peer=session.signer.peer_id, run_id=session.run_id,
+                number=request.number,
+                inventory=spec.inventory,
+                frozen_file=str(frozen) if frozen else None,
+                manifest=to_toml(manifest),
+                peer=session.signer.peer_id,
+                run_id=session.run_id,
             )
-        )  # fmt: skip
+        )
         island = self._island = LoopIsland(
             manifest,
             memory,
@@ -182,16 +194,25 @@ class LoopPeer:
         def is_training() -> bool:
             return self._peer is None or not self._peer.finished
 
+        peer_options = PeerOptions(
+            name=name,
+            export=session.folder / "checkpoints",
+            is_reachable=not request.client,
+            asks_reachability=not request.client and not request.announce,
+            on_head=on_head,
+            keep_every=saving_every(spec.parameters) if request.keep_every is None else request.keep_every,
+        )
+
         async def run_phase() -> None:
             await leave_phase()
-            async with open_chains(session, (), request.timeout) as (chain,):
-                await run_peer(
-                    chain, island, self._watch_run(island, request.timeout), stay_awake_while(is_training, sleep_lock),
-                    name=name,
-                    export=session.folder / "checkpoints", reachable=not request.client,
-                    ask=not request.client and not request.announce, on_head=on_head, on_peer=self._set_peer,
-                    keep_every=saving_every(spec.parameters) if request.keep_every is None else request.keep_every,
-                )  # fmt: skip
+            async with (
+                open_chains(session, (), request.timeout) as (chain,),
+                open_peer(chain, island, peer_options) as runner,
+            ):
+                self._peer = runner.peer
+                runner.depend_on(self._watch_run(island, request.timeout))
+                runner.depend_on(stay_awake_while(is_training, sleep_lock))
+                await runner.run()
 
         async def on_idle(phase: Phase) -> None:
             await leave_phase()
@@ -217,9 +238,6 @@ class LoopPeer:
             self._is_current.set()
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._has_left.wait(), LAST_NOTES)
-
-    def _set_peer(self, peer: Peer) -> None:
-        self._peer = peer
 
     def _spawn(self, work: Callable[[], Any]) -> asyncio.Task[None]:
         """Start a task without which the loop would wait forever, so that its failure ends the process."""

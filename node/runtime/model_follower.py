@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any
 
@@ -17,7 +17,7 @@ from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.transport import PeerId
 
 from .exporter import Waiting
-from .peer_runner import build_peer
+from .peer_runner import PeerOptions, PeerRunner, build_peer, open_peer
 from .session import Session, open_chains
 
 
@@ -32,9 +32,12 @@ class ModelFollower:
     """
 
     def __init__(
-        self, session: Session, stages: Sequence[Session], is_wanted: Callable[[int], bool],
+        self,
+        session: Session,
+        stages: Sequence[Session],
+        is_wanted: Callable[[int], bool],
         on_model: Callable[[WholeModel], Awaitable[None]],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.stages = list(stages)
         self.peers: dict[int, Peer] = {}
         self._manifest, self._assembly = session.manifest, Assembly(session.manifest)
@@ -61,6 +64,17 @@ class ModelFollower:
         else:
             await self._on_model(whole)
 
+    def _further_peers(self, name: str) -> list[Peer]:
+        return [self.make_peer(chain.stage, name, reachable=True) for chain in self.stages[1:]]
+
+    @contextlib.asynccontextmanager
+    async def open_peers(self, name: str) -> AsyncIterator[PeerRunner]:
+        """Do :func:`.peer_runner.open_peer` for an observer of all chains, whose public name is ``name``."""
+        options = PeerOptions(name=name, asks_reachability=True, on_head=partial(self._on_head, 0))
+        async with open_peer(self.stages[0], None, options, self._further_peers(name)) as runner:
+            self.peers[0] = runner.peer
+            yield runner
+
     async def observe(
         self,
         run_peer: Callable[..., Awaitable[None]],
@@ -69,7 +83,7 @@ class ModelFollower:
         grace: float = 0.0,
         name: str = "observer",
     ) -> None:
-        """Follow the run as an observer, until all chains have finished or a signal arrives.
+        """Follow the run until it ends or a signal arrives. This is the released form of :meth:`open_peers`.
 
         Args:
             run_peer: Runs the peers. See :func:`.peer_runner.run_peer`.
@@ -87,7 +101,7 @@ class ModelFollower:
             afterwards=afterwards,
             on_peer=partial(self.peers.__setitem__, 0),
             on_head=partial(self._on_head, 0),
-            others=[self.make_peer(chain.stage, name, reachable=True) for chain in self.stages[1:]],
+            others=self._further_peers(name),
         )
 
 

@@ -29,24 +29,24 @@ from .auditing.equipment import ObserverEquipment, default_threads
 from .cadence import Cadence
 from .checks.preflight import prepare
 from .duties.divergence import divergence_detector
-from .exporter import Waiting
+from .life import live
 from .model_follower import ModelFollower, base_model
 from .model_jobs.answering import Answering, has_unanswered_prompts
 from .model_jobs.job import LOSS_WITHIN, Losses, ModelJob
 from .model_jobs.side_work import SideWork
-from .obstacles import Obstacle, keep_trying, obstacle_of, outlasting
+from .obstacles import Obstacle, obstacle_of, outlasting
 from .options import ObserverOptions
-from .peer_runner import run_peer
+from .participant import Participant, Situation
 from .rest import Rest
 from .session import Session, check_helping, fetch_model_files, open_chains, started
-from .session_phases import ALIVE_EVERY, FINAL_TIMEOUTS, follow, open_data, show_alive
+from .session_phases import ALIVE_EVERY, FINAL_TIMEOUTS, open_data, show_alive
 
 
 async def observe(session: Session, options: ObserverOptions, *jobs: ModelJob) -> None:
     """Observe until the run ends or a signal arrives, and close the jobs."""
     observer = _Observer(session, options, jobs)
     try:
-        await follow(session, partial(keep_trying, session, observer.attempt, observer.wait_out), observer.on_idle)
+        await live(session, observer)
         for job in jobs:
             await job.finish()
     finally:
@@ -54,7 +54,7 @@ async def observe(session: Session, options: ObserverOptions, *jobs: ModelJob) -
             await job.close()
 
 
-class _Observer:
+class _Observer(Participant):
     """What an observer keeps from one phase, or one attempt at it, to the next."""
 
     def __init__(self, session: Session, options: ObserverOptions, jobs: Sequence[ModelJob]) -> None:
@@ -74,41 +74,51 @@ class _Observer:
     def _on_data_fault(self, error: AtollError | None) -> None:
         self._rest.block(None if error is None else obstacle_of(error, self._session, Lack.DATA))
 
-    async def attempt(self) -> None:
-        """Open the model and the data of the current phase, and follow it."""
+    async def attempt(self) -> Situation | Obstacle:
+        try:
+            async with AsyncExitStack() as stack:
+                await self._load(stack)
+                await score_phase(self._session, self._options, self._evaluator, self._jobs)
+        except Obstacle as obstacle:
+            return obstacle.detached()
+        return Situation.FINISHED
+
+    async def _load(self, stack: AsyncExitStack) -> None:
+        """Open the chains of the current phase until ``stack`` closes, and start an evaluator. Raises Obstacle."""
         session, options = self._session, self._options
         try:
             check_helping(session.manifest, options.caps)
         except UsageError as error:  # Only a later phase gets here, and the next may take helpers again.
             raise Obstacle(Lack.OTHER, error) from None
         bootstrap = session.bootstrap(RunAddress.parse(options.address).peer_ids)
-        async with AsyncExitStack() as stack:
-            with self._waiting_for(Lack.MODEL):
-                await stack.enter_async_context(open_chains(session, bootstrap, options.timeout))
-            await aside(partial(prepare, session.folder, manifest=session.manifest))
-            if self._is_first and not options.every:
-                started(session, options.name, "cpu")
-            elif options.every and session.manifest.data != self._evaluated:
-                self._evaluator = self._evaluated = None
-                with self._waiting_for(Lack.DATA):
-                    async with open_data(session, bootstrap, options.data_cache) as feed:
-                        if feed is not None:
-                            feed.on_fault = None if session.steering is None else self._on_data_fault
-                            await feed.prepare_validation()
-                    self._evaluator = await self._start_evaluator()
-                self._evaluated = session.manifest.data
-            self._is_first = False
-            self._rest.block(None)
-            await score_phase(session, options, self._evaluator, self._jobs)
+        with self._waiting_for(Lack.MODEL):
+            await stack.enter_async_context(open_chains(session, bootstrap, options.timeout))
+        await aside(partial(prepare, session.folder, manifest=session.manifest))
+        if self._is_first and not options.every:
+            started(session, options.name, "cpu")
+        elif options.every and session.manifest.data != self._evaluated:
+            self._evaluator = self._evaluated = None
+            with self._waiting_for(Lack.DATA):
+                async with open_data(session, bootstrap, options.data_cache) as feed:
+                    if feed is not None:
+                        feed.on_fault = None if session.steering is None else self._on_data_fault
+                        await feed.prepare_validation()
+                self._evaluator = await self._start_evaluator()
+            self._evaluated = session.manifest.data
+        self._is_first = False
+        self._rest.block(None)
 
-    async def wait_out(self, obstacle: Obstacle, seconds: float) -> bool:
-        session = self._session
+    def show_obstacle(self, obstacle: Obstacle) -> None:
         self._rest.block(obstacle)
+
+    async def wait_out(self, obstacle: Obstacle, seconds: float) -> Situation:
+        session = self._session
         async with self._duty.absent(self._rest):
             for _ in range(math.ceil(seconds / ALIVE_EVERY)):
                 show_alive(session, obstacle.lack.value, session.store.seen)
                 await asyncio.sleep(min(seconds, ALIVE_EVERY))
-        return session.phases is None or not all(map(session.phases.has_ended, session.manifest.chains))
+        has_ended = session.phases is not None and all(map(session.phases.has_ended, session.manifest.chains))
+        return Situation.FINISHED if has_ended else Situation.READY
 
     async def on_idle(self, phase: Phase) -> None:
         """Free the GPU while the run does not train, and do the last jobs if it has stopped."""
@@ -241,15 +251,16 @@ async def score_phase(
             tell_jobs(scored, _results_of(loss, metrics))
             await aside(partial(answering.answer, evaluator, whole.params, scored, is_last=scored >= rounds))
 
-    async def rest(wait: Waiting) -> None:
-        due.put_nowait(None)
-        if await wait(scoring, 0.0):
-            await scoring
-
     follower = ModelFollower(session, session.chains, is_wanted, on_model)
     scoring = asyncio.create_task(score())
     try:
-        await follower.observe(run_peer, _ends(scoring), afterwards=rest, name=options.name)
+        async with follower.open_peers(options.name) as runner:
+            runner.depend_on(_ends(scoring))
+            if await runner.run():
+                due.put_nowait(None)
+                # An evaluation can take minutes, so a signal does not wait for those that are left.
+                if await runner.wait(scoring, 0.0):
+                    await scoring
     finally:
         scoring.cancel()
         for step in list(awaited):

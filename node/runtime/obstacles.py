@@ -1,4 +1,4 @@
-"""Decides which errors a peer outlasts instead of exiting, and repeats its attempts until they pass.
+"""Decides which errors a peer outlasts instead of exiting, and how long it waits between its attempts.
 
 A volunteer who has exited rarely comes back, and hears of no change to the run. docs/reference/node.md lists the cases.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from atoll.node.islands.trainer.stage_supervisor import TrainerLost
@@ -41,7 +41,7 @@ _LOCAL_PATH = re.compile(r"(?<![\w:/.])(?:~|\.{1,2})?/[^\s,;)]+")
 
 
 class Obstacle(Exception):
-    """Unwinds an attempt to take part, which is repeated later."""
+    """What a peer lacks. It unwinds an attempt to take part, which returns it and is repeated later."""
 
     def __init__(self, lack: Lack, error: AtollError) -> None:
         super().__init__(str(error))
@@ -51,6 +51,31 @@ class Obstacle(Exception):
     def public_reason(self) -> str:
         """The cause for the run's page."""
         return without_places(str(self))
+
+    def detached(self) -> Obstacle:
+        """Return this obstacle without its tracebacks, whose frames hold the peer's copy of the model."""
+        self.__context__ = None
+        return self.with_traceback(None)
+
+
+class Backoff:
+    """The delays between the attempts at one phase."""
+
+    def __init__(self) -> None:
+        self._clock = asyncio.get_running_loop().time
+        self._delay = RETRY_DELAY
+        self._tried_at = self._clock()
+
+    def next_delay(self) -> float:
+        """Return the seconds to wait after an obstacle."""
+        has_recovered = self._clock() - self._tried_at > RECOVERED_AFTER
+        delay = RETRY_DELAY if has_recovered else self._delay
+        self._delay = min(2 * delay, MAX_RETRY_DELAY)
+        return delay
+
+    def note_retry(self) -> None:
+        """Note that a wait is over. The time spent waiting is no sign of a recovery."""
+        self._tried_at = self._clock()
 
 
 def without_places(text: str) -> str:
@@ -109,31 +134,3 @@ def _is_about_own_files(error: DataError, session: Session) -> bool:
         return True
     # A copy is left aside once the organiser has changed the data.
     return data.path is not None and data.files == DataConfig.from_table(session.manifest.first.data).files
-
-
-async def keep_trying(
-    session: Session, attempt: Callable[[], Awaitable[None]], wait: Callable[[Obstacle, float], Awaitable[bool]]
-) -> None:
-    """Repeat ``attempt`` until it ends without an :class:`Obstacle`.
-
-    Args:
-        session: The session of the whole run.
-        attempt: Takes part in the current phase.
-        wait: Reports an obstacle, waits for about so many seconds, and returns whether to try again.
-    """
-    clock = asyncio.get_running_loop().time
-    delay = RETRY_DELAY
-    while True:
-        began = clock()
-        try:
-            return await attempt()
-        except Obstacle as raised:
-            obstacle = raised.with_traceback(None)  # Its frames hold the peer's copy of the model.
-            obstacle.__context__ = None
-        session.transport.admission.check()  # Peers give nothing to one whose ticket has ended.
-        if clock() - began > RECOVERED_AFTER:
-            delay = RETRY_DELAY
-        session.event("warning", message=f"this peer cannot take part yet: {obstacle}. Trying again in {delay:.0f} s")
-        if not await wait(obstacle, delay):
-            return None
-        delay = min(2 * delay, MAX_RETRY_DELAY)

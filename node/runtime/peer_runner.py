@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable, Coroutine, Sequence
-from functools import partial
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -45,7 +45,6 @@ DUTIES = (progress, forecast, reachability, unreachable, divergence, dropped_pac
 """What runs beside a peer. All start before it does and end after its last export, and none waits for another."""
 
 OnHead = Callable[[Position, Floats], Coroutine[Any, Any, None]]
-Afterwards = Callable[[Waiting], Coroutine[Any, Any, None]]
 
 IN_ORDER = 5.0
 """Seconds that a peer gets to stop cleanly, so that Ctrl-C ends a node within ten.
@@ -95,69 +94,214 @@ async def run_together(
         await asyncio.gather(*running, return_exceptions=True)
 
 
-async def run_peer(
-    session: Session, island: Island | None, *beside: Coroutine[Any, Any, None], name: str, export: Path | None = None,
-    finish: Finish = Finish.exit, reachable: bool = True, ask: bool = False, keep_every: float = 0.0,
-    keep_contributions: int = 0, on_peer: Callable[[Peer], None] | None = None,
-    on_head: OnHead | None = None, afterwards: Afterwards | None = None, over: Callable[[], None] | None = None,
-    make_peer: Callable[..., Peer] = Peer, others: Sequence[Peer] = (),
-) -> None:  # fmt: skip
-    """Run the peer, with its events, exports and :data:`DUTIES`, until the run ends or a signal arrives.
+@dataclass(frozen=True, kw_only=True)
+class PeerOptions:
+    """How :func:`open_peer` sets up a peer. The fields without a comment are the options of ``atoll node``."""
+
+    name: str
+    export: Path | None = None
+    """The folder for exports of the weights."""
+    finish: Finish = Finish.exit
+    is_reachable: bool = True
+    asks_reachability: bool = False
+    """Whether to have other peers test our reachability. An unreachable peer becomes a DHT client."""
+    keep_every: float = 0.0
+    keep_contributions: int = 0
+    make_peer: Callable[..., Peer] = Peer
+    """Builds the peer from the arguments of :class:`Peer`."""
+    on_head: OnHead | None = None
+    """Awaited with each new head and its weights."""
+    on_finished: Callable[[], None] | None = None
+    """Called when the run finishes, even if the peer keeps serving."""
+
+
+@contextlib.asynccontextmanager
+async def open_peer(
+    session: Session, island: Island | None, options: PeerOptions, others: Sequence[Peer] = ()
+) -> AsyncIterator[PeerRunner]:
+    """Build the peer of a chain, and yield its runner. In the block, :data:`DUTIES` run and a signal stops the peer.
 
     Args:
-        beside: Tasks that the peer depends on. If one fails, the peer leaves and that error is raised.
-        ask: Whether to have other peers test our reachability. An unreachable peer becomes a DHT client.
-        afterwards: Final work after the peer has stopped. A signal may cut it short.
-        over: Called when the run finishes, even if the peer keeps serving.
-        on_peer: Called with the peer before it starts.
-        make_peer: Builds the peer from the arguments of :class:`Peer`.
+        session: The session of the chain.
+        island: What the peer trains, or None if it only follows.
+        options: The peer's options.
         others: The peers of further chains. They run, stop and become reachable together with this one, and the
             ``progress`` events describe whichever peer is furthest behind.
 
     Raises:
         NonFinite: The island's gradients are no longer finite, or the run has ended while its training was diverged.
-        Superseded: The organiser has started another phase, and the peers have left this one.
     """
-    try:
-        # Both read what earlier processes have left, so they come before the peer logs or publishes anything.
-        identity_check = IdentityCheck(session)
-        detector = await divergence_detector(session)
-        await identity_check.prepare()
-    except BaseException:
-        for work in beside:
-            work.close()
-        raise
-    running = Running(session, island is not None, ask, ProgressReporter(session), detector, identity_check)
-    output = _Output(running, export, on_head, over)
+    # Both read what earlier processes have left, so they come before the peer logs or publishes anything.
+    identity_check = IdentityCheck(session)
+    detector = await divergence_detector(session)
+    await identity_check.prepare()
+    reporter = ProgressReporter(session)
+    running = Running(session, island is not None, options.asks_reachability, reporter, detector, identity_check)
+    output = _Output(running, options)
     witnesses = None
-    if keep_contributions:
-        witnesses = Contributions(session.folder / FOLDER, keep_contributions, warn=running.warn)
+    if options.keep_contributions:
+        witnesses = Contributions(session.folder / FOLDER, options.keep_contributions, warn=running.warn)
     peer = build_peer(
-        session, output.on_event, make_peer, island=island, name=name, reachable=reachable, on_head=output.on_head,
-        linger=float("inf") if finish is Finish.stay else 30.0, keep_every=keep_every, witnesses=witnesses,
-    )  # fmt: skip
+        session,
+        output.on_event,
+        options.make_peer,
+        island=island,
+        name=options.name,
+        reachable=options.is_reachable,
+        on_head=output.on_head,
+        linger=math.inf if options.finish is Finish.stay else 30.0,
+        keep_every=options.keep_every,
+        witnesses=witnesses,
+    )
     running.peers = [peer, *others]
-    if ask and session.steering is not None:
+    if options.asks_reachability and session.steering is not None:
         for each in running.peers:
             each.set_reachable(session.steering.is_reachable)
-    if on_peer is not None:
-        on_peer(peer)
-    await _supervise(running, [*(duty.run(running) for duty in DUTIES), *beside], output.exporter, afterwards)
+    runner = PeerRunner(running, output.exporter)
+    try:
+        for duty in DUTIES:
+            runner.depend_on(duty.run(running))
+        with on_signals(runner.on_signal):
+            yield runner
+    finally:
+        await runner.close()
+    if runner.failure is not None:
+        raise runner.failure
+    if running.is_training and peer.finished:
+        note_progress(running)
+        running.divergence.check()
+
+
+class PeerRunner:
+    """Runs the peers that :func:`open_peer` has built, and stops them at a signal or when a task of theirs fails."""
+
+    def __init__(self, running: Running, exporter: Exporter | None) -> None:
+        self.peer = running.peer
+        self.failure: BaseException | None = None
+        """The error of the first task that has failed."""
+        self._running = running
+        self._exporter = exporter
+        self._tasks: list[asyncio.Task[None]] = []
+        self._signalled = asyncio.Event()
+
+    def depend_on(self, work: Coroutine[Any, Any, None]) -> None:
+        """Start a task that the peers need. If it fails, they leave, and :func:`open_peer` raises its error."""
+        task = asyncio.create_task(work)
+        task.add_done_callback(self._on_task_done)
+        self._tasks.append(task)
+
+    async def run(self) -> bool:
+        """Run the peers until they stop, and finish the last export. Return False if a signal has cut them off.
+
+        Raises:
+            Superseded: The organiser has started another phase, and the peers have left this one.
+        """
+        peers = asyncio.create_task(run_together(self._running.peers, self._running.session.attending))
+        try:
+            has_left = await self.wait(peers, IN_ORDER)
+        finally:
+            await _cut_off(peers)
+        if not has_left:
+            lost = "; the inner steps since they were last saved are lost" if self.peer.progress.steps else ""
+            self._running.warn(f"this peer was still busy {IN_ORDER:.0f} s after it had been asked to end{lost}")
+            return False
+        try:
+            await peers
+        except Superseded:
+            await self._finish_exports()
+            raise
+        await self._finish_exports()
+        return True
+
+    async def wait(self, task: asyncio.Future[None], grace: float) -> bool:
+        """Wait for ``task``, but only ``grace`` seconds after a signal. Return whether it is done."""
+        return await _wait(self._signalled, task, grace)
+
+    def on_signal(self) -> None:
+        self._signalled.set()
+        steering = self._running.session.steering
+        if steering is not None:
+            steering.follower.stop()
+        self._stop_peers()
+
+    async def close(self) -> None:
+        """End the tasks, and log the final counters."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        self._running.reporter.tell(self._running.peers)
+
+    async def _finish_exports(self) -> None:
+        if self._exporter is not None:
+            await self._exporter.close(self.wait)
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        error = None if task.cancelled() else task.exception()
+        # After the run the peer only serves its state, so a failed trainer does not matter.
+        is_serving = self._running.is_training and self.peer.finished
+        if error is not None and self.failure is None and not is_serving:
+            self.failure = error
+            self._stop_peers()
+
+    def _stop_peers(self) -> None:
+        for peer in self._running.peers:
+            peer.stop()
+
+
+async def run_peer(
+    session: Session,
+    island: Island | None,
+    *beside: Coroutine[Any, Any, None],
+    name: str,
+    export: Path | None = None,
+    finish: Finish = Finish.exit,
+    reachable: bool = True,
+    ask: bool = False,
+    keep_every: float = 0.0,
+    keep_contributions: int = 0,
+    on_peer: Callable[[Peer], None] | None = None,
+    on_head: OnHead | None = None,
+    afterwards: Callable[[Waiting], Coroutine[Any, Any, None]] | None = None,
+    over: Callable[[], None] | None = None,
+    make_peer: Callable[..., Peer] = Peer,
+    others: Sequence[Peer] = (),
+) -> None:
+    """Run a peer until the run ends or a signal arrives. This is the released form of :func:`open_peer`."""
+    options = PeerOptions(
+        name=name,
+        export=export,
+        finish=finish,
+        is_reachable=reachable,
+        asks_reachability=ask,
+        keep_every=keep_every,
+        keep_contributions=keep_contributions,
+        make_peer=make_peer,
+        on_head=on_head,
+        on_finished=over,
+    )
+    with contextlib.ExitStack() as stack:
+        for work in beside:
+            stack.callback(work.close)  # It may never start.
+        async with open_peer(session, island, options, others) as runner:
+            if on_peer is not None:
+                on_peer(runner.peer)
+            for work in beside:
+                runner.depend_on(work)
+            if await runner.run() and afterwards is not None:
+                await afterwards(runner.wait)
 
 
 class _Output:
     """Completes and logs the events of a session's own peer, and exports its weights."""
 
-    def __init__(
-        self, running: Running, export: Path | None, on_head: OnHead | None, on_finished: Callable[[], None] | None
-    ) -> None:
+    def __init__(self, running: Running, options: PeerOptions) -> None:
         session = running.session
         self._running = running
-        self._on_head = on_head
-        self._on_finished = on_finished
+        self._on_head = options.on_head
+        self._on_finished = options.on_finished
         self._counted = session.transport.bytes_sent if session.manifest.phase else 0
         self._pacer_check = PacerCheck()
-        self.exporter = Exporter(session, export) if export is not None else None
+        self.exporter = Exporter(session, options.export) if options.export is not None else None
 
     def on_event(self, event: str, /, **fields: Any) -> None:
         session, reporter = self._running.session, self._running.reporter
@@ -186,63 +330,6 @@ class _Output:
             await self._on_head(position, peer.replica.params)
 
 
-async def _supervise(
-    running: Running, beside: Sequence[Coroutine[Any, Any, None]], exporter: Exporter | None,
-    afterwards: Afterwards | None,
-) -> None:  # fmt: skip
-    """Run the peers until they end, a signal arrives or one of ``beside`` fails, and then do the final work."""
-    session, peer = running.session, running.peer
-    failures: list[BaseException] = []
-    told = asyncio.Event()
-
-    def stop_peers() -> None:
-        if session.steering is not None and told.is_set():
-            session.steering.follower.stop()
-        for each in running.peers:
-            each.stop()
-
-    def on_signal() -> None:
-        told.set()
-        stop_peers()
-
-    def on_done(task: asyncio.Task[None]) -> None:
-        error = None if task.cancelled() else task.exception()
-        # After the run the peer only serves its state, so a failed trainer does not matter.
-        if error is not None and not failures and not (running.is_training and peer.finished):
-            failures.append(error)
-            stop_peers()
-
-    tasks = [asyncio.create_task(work) for work in beside]
-    for task in tasks:
-        task.add_done_callback(on_done)
-    try:
-        with on_signals(on_signal):
-            try:
-                has_left = await _leaves(session, running.peers, told)
-            except Superseded:
-                if exporter is not None:
-                    await exporter.close(partial(_wait, told))
-                raise
-            if not has_left:
-                lost = "; the inner steps since they were last saved are lost" if peer.progress.steps else ""
-                running.warn(f"this peer was still busy {IN_ORDER:.0f} s after it had been asked to end{lost}")
-                return
-            if exporter is not None:
-                await exporter.close(partial(_wait, told))
-            if afterwards is not None:
-                await afterwards(partial(_wait, told))
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-        running.reporter.tell(running.peers)  # Log the final counters.
-    if failures:
-        raise failures[0]
-    if running.is_training and peer.finished:
-        note_progress(running)
-        running.divergence.check()
-
-
 def _has_links(session: Session, peer: Peer) -> bool:
     """Return whether a link can slow the run down. On one machine, only a bandwidth cap acts as one."""
     caps = session.transport.caps
@@ -253,19 +340,12 @@ def _has_links(session: Session, peer: Peer) -> bool:
     return not is_one_machine([*session.transport.addresses(), *addresses])
 
 
-async def _leaves(session: Session, peers: Sequence[Peer], told: asyncio.Event) -> bool:
-    """Run the peers until they stop. Return False if they had to be cancelled after a signal."""
-    running = asyncio.create_task(run_together(peers, session.attending))
-    try:
-        if await _wait(told, running, IN_ORDER):
-            await running
-            return True
-        return False
-    finally:
-        if not running.done():
-            running.add_done_callback(lambda task: task.cancelled() or task.exception())  # Mark its error as seen.
-            running.cancel()
-            await asyncio.wait({running}, timeout=CUT_OFF)
+async def _cut_off(task: asyncio.Task[None]) -> None:
+    """Cancel a task unless it is done, and give it :data:`CUT_OFF` seconds to clean up."""
+    if not task.done():
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # Mark its error as seen.
+        task.cancel()
+        await asyncio.wait({task}, timeout=CUT_OFF)
 
 
 async def _wait(told: asyncio.Event, task: asyncio.Future[None], grace: float) -> bool:

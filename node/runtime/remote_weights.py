@@ -37,10 +37,10 @@ from atoll.protocol.wire.transport import PeerId
 from .checks.preflight import prepare
 from .contributors import whole_checkpoint
 from .fetching.model_download import fetch_model
+from .life import follow
 from .model_follower import base_model
 from .peer_runner import build_peer, run_together
 from .session import Session, open_chains
-from .session_phases import follow
 from .session_start import SessionOptions, start_session
 
 LISTEN = ("/ip4/127.0.0.1/tcp/0",)
@@ -110,9 +110,17 @@ async def download_weights(
         on_event(event)
 
     options = SessionOptions(
-        address=address, state=state, prefix="export-", listen=LISTEN, client_mode=True, timeout=timeout, echo=echo,
-        needs_data=False, role="guest", is_observer=True,
-    )  # fmt: skip
+        address=address,
+        state=state,
+        prefix="export-",
+        listen=LISTEN,
+        client_mode=True,
+        timeout=timeout,
+        echo=echo,
+        needs_data=False,
+        role="guest",
+        is_observer=True,
+    )
     async with start_session(options) as session:
         await aside(partial(prepare, session.folder, manifest=session.manifest))
         bootstrap = RunAddress.parse(address).peer_ids

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+import contextlib
+from collections.abc import AsyncIterator
 
 from atoll.protocol.base.shutdown import ending
 from atoll.protocol.membership.admission import TicketAdmission
@@ -12,8 +13,9 @@ from .peer_runner import IN_ORDER
 from .session import Session
 
 
-async def until_removed(session: Session, work: Awaitable[None]) -> None:
-    """Await a node's ``work``. If the node is removed or loses its seat meanwhile, cancel that and raise the reason.
+@contextlib.asynccontextmanager
+async def until_removed(session: Session) -> AsyncIterator[None]:
+    """Cancel the block and raise the reason if the node is removed or loses its seat.
 
     A peer that runs leaves by itself, and gets the time for it. This is for a node that starts, rests or stands by.
     """
@@ -29,7 +31,7 @@ async def until_removed(session: Session, work: Awaitable[None]) -> None:
     try:
         async with asyncio.timeout(None) as scope:
             watching = asyncio.create_task(watch())
-            await work
+            yield
     except TimeoutError:
         if scope.expired():
             admission.check()

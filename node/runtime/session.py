@@ -88,7 +88,7 @@ class Session:
     """An open state folder and the services that a peer needs. :mod:`.session_start` creates it.
 
     :func:`open_chain` narrows it to one chain, whose run id, manifest, model, transport and store it then holds.
-    :func:`.following.follow` gives it the manifest, data and store of each phase in turn.
+    :class:`.session_phases.SessionPhases` gives it the manifest, data and store of each phase in turn.
     """
 
     folder: Path
@@ -207,9 +207,13 @@ def check_admitted(manifest: Manifest, peer: str, folder: Path, passes: Passes |
 
 @asynccontextmanager
 async def open_chain(
-    session: Session, network: StageNetwork, stage: int, bootstrap: Sequence[PeerId], timeout: float,
+    session: Session,
+    network: StageNetwork,
+    stage: int,
+    bootstrap: Sequence[PeerId],
+    timeout: float,
     check: HostCheck | None = None,
-) -> AsyncIterator[Session]:  # fmt: skip
+) -> AsyncIterator[Session]:
     """Yield the session of one chain, with its store open and its part of the model downloaded.
 
     It is in ``session.chains`` during the block. The run's session and transport stay open afterwards.
@@ -225,9 +229,14 @@ async def open_chain(
     manifest = session.manifest.chains[stage]
     async with contextlib.AsyncExitStack() as stack:
         chain = replace(
-            session, run_id=manifest.run_id, manifest=manifest, model=read_model_table(manifest.model), stage=stage,
-            store=open_store(stack, session.folder, manifest, session.log) if stage else session.store, chains=[],
-        )  # fmt: skip
+            session,
+            run_id=manifest.run_id,
+            manifest=manifest,
+            model=read_model_table(manifest.model),
+            stage=stage,
+            store=open_store(stack, session.folder, manifest, session.log) if stage else session.store,
+            chains=[],
+        )
         if chain.model != session.model or session.steering is not None:
             await fetch_model_files(chain, bootstrap, timeout, check)
         if session.steering is not None and manifest.phase:
@@ -261,9 +270,12 @@ def open_store(
     from atoll.protocol.storage.store import Store
 
     store = Store.open(
-        folder / manifest.subfolder / "store", manifest.run_id, manifest.layout, start=manifest.start,
+        folder / manifest.subfolder / "store",
+        manifest.run_id,
+        manifest.layout,
+        start=manifest.start,
         warn=lambda text: log.write("warning", **manifest.event_fields, message=text),
-    )  # fmt: skip
+    )
     stack.callback(store.close)
     return store
 
@@ -290,9 +302,15 @@ async def fetch_model_files(
         return
     session.event("preparing", task="model")
     await fetch_model(
-        session.model, session.transport, bootstrap, session.folder, session.log, timeout, check_before_weights,
+        session.model,
+        session.transport,
+        bootstrap,
+        session.folder,
+        session.log,
+        timeout,
+        check_before_weights,
         builds=session.role != "guest",
-    )  # fmt: skip
+    )
     fetched.append(session.model)
     if session.files is not None:
         for digest in served_digests(session.model.pins().values()):
@@ -368,10 +386,17 @@ def started(session: Session, name: str, device: str) -> None:
     """Log the ``start`` event."""
     padding = {key: value for key, value in session.manifest.data.items() if key == "fill"}
     session.event(
-        "start", run=session.run_id.hex(), name=name, run_name=session.manifest.name, version=atoll.__version__,
-        pid=os.getpid(), addresses=session.transport.addresses(), device=device, rounds=session.manifest.outer_steps,
+        "start",
+        run=session.run_id.hex(),
+        name=name,
+        run_name=session.manifest.name,
+        version=atoll.__version__,
+        pid=os.getpid(),
+        addresses=session.transport.addresses(),
+        device=device,
+        rounds=session.manifest.outer_steps,
         **padding,
-    )  # fmt: skip
+    )
     if name and (published := published_name(name)) != name:
         session.event(
             "warning",

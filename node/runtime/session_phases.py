@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
@@ -16,16 +16,19 @@ from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.shutdown import aside, on_signals
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.rules.commits import Position
-from atoll.protocol.rules.phases import Phase, check_not_banned
+from atoll.protocol.rules.phases import check_not_banned
 from atoll.protocol.wire.messages import Head
-from atoll.protocol.wire.transport import PeerId, Transport
+from atoll.protocol.wire.transport import PeerId
 
 from .exporter import Exporter
 from .fetching.data_feed import DataFeed, open_feed
+from .participant import Participant, Situation
 from .session import Session, check_admitted, open_store
 
 if TYPE_CHECKING:
     from atoll.protocol.libp2p.transport import HivemindTransport
+
+    from .obstacles import Obstacle
 
 ALIVE_EVERY = 5.0
 """Seconds between two ``progress`` events while the run is paused."""
@@ -33,57 +36,85 @@ FINAL_TIMEOUTS = 6
 """The failure timeouts for which a peer waits for the last state of a stopped run."""
 
 
-async def follow(
-    session: Session, run_phase: Callable[[], Awaitable[None]],
-    on_idle: Callable[[Phase], Awaitable[None]] | None = None,
-) -> None:  # fmt: skip
-    """Run the newest phase, and each later one, until the run has finished or is stopped, or a signal arrives.
+class SessionPhases:
+    """The steps of :func:`.life.live` that concern phases. A run that cannot be steered stays in its first.
 
     Args:
         session: The session of the whole run. Its manifest, data and store are those of the phase that is running.
-        run_phase: Opens chains with :func:`.session.open_chain`, and runs their peers inside
-            :meth:`.session.Session.attending`. When the phase is superseded, it is cancelled or that block raises.
-        on_idle: Awaited when the run is paused or stopped.
-
-    Raises:
-        AtollError: This version or this peer cannot take part in the newest phase, or ``run_phase`` has failed.
     """
-    if session.steering is None:
-        return await run_phase()
-    steering, task = session.steering, asyncio.current_task()
-    assert task is not None
 
-    async def enter(phase: Phase, transport: Transport) -> None:
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._opened = contextlib.AsyncExitStack()
+        """The transport and the store of the phase that is running."""
+
+    async def enter_newest(self) -> Situation:
+        """Leave the session's phase, and give it the manifest, data, transport and store of the newest one.
+
+        Raises:
+            AtollError: This version or this peer cannot take part in the newest phase.
+        """
+        session, steering = self._session, self._session.steering
+        if steering is None:
+            return Situation.READY
+        await self.leave()
+        phase = await steering.follower.enter_newest()
+        if phase is None:
+            return Situation.FINISHED
         gc.collect()  # The previous phase's peer holds a copy of the model in reference cycles.
+        if phase.state != "running":
+            return Situation.IDLE
         manifest = session.manifest = phase.manifest
         check_admitted(manifest, session.signer.peer_id, session.folder, session.transport.passes)
         if steering.data_of is not None:
             session.data = steering.data_of(manifest)
         session.inner = InnerConfig.from_table(manifest.inner)
+        transport = await self._opened.enter_async_context(steering.follower.phase_transport())
         steering.transport = cast("HivemindTransport", transport)
-        with contextlib.ExitStack() as stack:
-            session.store = open_store(stack, session.folder, manifest.chains[0], session.log)
-            await run_phase()
+        session.store = open_store(self._opened, session.folder, manifest.chains[0], session.log)
+        return Situation.READY
 
-    async def idle(phase: Phase) -> None:
-        gc.collect()
+    async def leave(self) -> None:
+        """Close what :meth:`enter_newest` has opened."""
+        await self._opened.aclose()
+
+    async def until_changed(self, step: Awaitable[Situation | Obstacle]) -> Situation | Obstacle:
+        """Return the result of ``step``, or ``NEW_PHASE`` if the organiser changes the run meanwhile."""
+        if self._session.steering is None:
+            return await step
+        follower = self._session.steering.follower
+        situation = await follower.until_superseded(step)
+        if follower.is_stopping:
+            return Situation.FINISHED
+        if situation is None or situation is Situation.FINISHED:  # The organiser can extend a run that has finished.
+            return Situation.NEW_PHASE if follower.is_superseded else Situation.FINISHED
+        return situation
+
+    async def idle(self, participant: Participant) -> Situation:
+        """Stay visible and serve the run's state during a pause, or for a short time after a stop."""
+        session, phase = self._session, self._session.phase
+        assert session.steering is not None
         if phase.state == "paused":
             check_not_banned(phase.manifest, session.signer.peer_id, session.transport.passes)
         session.event("state", state="paused" if phase.state == "paused" else "finished", phase=phase.number)
-        if on_idle is not None:
-            await on_idle(phase)
+        await session.steering.follower.idle(participant.on_idle)
+        return Situation.FINISHED
 
-    def interrupt() -> None:
-        task.cancel()
 
-    session.store.close()  # The follower opens the stores of earlier phases itself.
-    alive = asyncio.create_task(_show_pauses(session))
-    try:
-        with on_signals(interrupt):
-            await steering.follower.run(enter, idle)
-    finally:
-        alive.cancel()
-    return None
+@contextlib.asynccontextmanager
+async def following_phases(session: Session) -> AsyncIterator[SessionPhases]:
+    """Yield the steps that take a session from phase to phase. In a steerable run, a signal cancels the block."""
+    phases = SessionPhases(session)
+    async with contextlib.AsyncExitStack() as stack:
+        if session.steering is not None:
+            task = asyncio.current_task()
+            assert task is not None
+            session.store.close()  # The follower opens the stores of earlier phases itself.
+            stack.callback(asyncio.create_task(_show_pauses(session)).cancel)
+            stack.enter_context(on_signals(task.cancel))  # type: ignore[arg-type]
+            await stack.enter_async_context(session.steering.follower.following())
+            stack.push_async_callback(phases.leave)
+        yield phases
 
 
 async def _show_pauses(session: Session) -> None:

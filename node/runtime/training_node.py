@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import gc
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -14,10 +14,10 @@ from typing import Any
 
 from atoll.node.islands.encoding.device_encoder import coding_of
 from atoll.node.islands.process_island import TrainerProcess
-from atoll.node.islands.ranks.world import World
 from atoll.node.islands.trainer.channel import Coding
 from atoll.node.models.config import DataConfig
 from atoll.node.training.options import DeviceOptions, had_gpu, remember_device
+from atoll.protocol.averaging.island import Island
 from atoll.protocol.base.errors import AtollError, ConfigError, Lack
 from atoll.protocol.base.host_limits import cores
 from atoll.protocol.base.shutdown import aside, ending, on_signals
@@ -33,31 +33,28 @@ from .auditing.equipment import NodeEquipment
 from .checks.preflight import has_to_compile, prepare
 from .checks.resources import Holdings, check_resources
 from .duties.stay_awake import stay_awake_while
-from .obstacles import MAX_RETRY_DELAY as MAX_RETRY_DELAY
-from .obstacles import RETRY_DELAY as RETRY_DELAY
-from .obstacles import Obstacle, keep_trying, obstacle_of, outlasting
+from .machine import Devices, Machine
+from .obstacles import Obstacle, obstacle_of, outlasting
 from .options import Encode, Finish, NodeOptions
 from .own_pc.sleep_lock import SleepLock
 from .owner_limits import OwnerLimits
-from .peer_runner import run_peer, saving_every
+from .participant import Participant, Situation
+from .peer_runner import PeerOptions, open_peer, saving_every
 from .rest import Rest, Resting
 from .session import Session, open_chain, started
-from .session_phases import export_base, final_state, follow
+from .session_phases import export_base, final_state
 from .trainer_keeper import DataKeeper, TrainerKeeper
 
 
-class TrainingNode:
+class TrainingNode(Participant):
     """Holds one chain at a time. This class trains a whole model, and :class:`.stages.stage_node.StageNode` a stage.
 
     Args:
         session: The session of the whole run.
         options: The node's options.
         name: Its display name.
-        world: The node's ranks, if there are several.
-        run_peer: Runs the peer of a chain.
-        saving_every: Returns the default seconds between two saves of the progress, for a number of parameters.
-        check: Checks the machine for each phase of a whole model, like :func:`.checks.resources.check_resources`.
-        arranged: The cards that replace ``world`` and the options' device. The first check may fill it in.
+        devices: Its devices. By default, it has only that of the options.
+        machine: Checks the machine for each phase of a whole model. Its first check may choose other devices.
     """
 
     def __init__(
@@ -65,23 +62,18 @@ class TrainingNode:
         session: Session,
         options: NodeOptions,
         name: str,
-        world: World | None,
-        *,
-        run_peer: Callable[..., Awaitable[None]] = run_peer,
-        saving_every: Callable[[int], float] = saving_every,
-        check: Callable[..., Awaitable[Any]] | None = None,
-        arranged: Sequence[str] = (),
+        devices: Devices | None = None,
+        machine: Machine | None = None,
     ) -> None:
         self._session = session
         self._options = options
         self._name = name
-        self._world = world
-        self._run_peer = run_peer
-        self._saving_every = saving_every
-        self._check = check
-        self._arranged = arranged
+        self._devices = devices or Devices((options.device,))
+        self._machine = machine
         self._network = StageNetwork(session.transport)
-        self._keeper, self._data, self._held = TrainerKeeper(session.folder), DataKeeper(), Holdings()
+        self._keeper = TrainerKeeper(session.folder)
+        self._data = DataKeeper()
+        self._held = Holdings()
         self._chain = session
         """The chain that the node holds or last held."""
         self._trained_in: bytes | None = None
@@ -97,52 +89,77 @@ class TrainingNode:
         if self._options.stage is not None:
             self._session.event("warning", message="--stage has no effect, because this run has no stages")
 
-    async def run(self) -> None:
-        """Train until the run has finished or is stopped, or a signal arrives. Raises AtollError."""
+    # --- the steps of :func:`.life.live`
+
+    @contextlib.asynccontextmanager
+    async def living(self) -> AsyncIterator[None]:
+        """Watch the owner's limits during the block, which a signal cancels while no peer runs."""
         task = asyncio.current_task()
         assert task is not None
         self._limits.look()
         looking = asyncio.create_task(self._limits.run())
         try:
             with on_signals(task.cancel):  # type: ignore[arg-type]
-                await follow(self._session, self._enter_phase, self._on_idle)
+                yield
         finally:
             looking.cancel()
-            await self._keeper.close()
-            await self._data.close()
+            await self._close()
 
-    async def _enter_phase(self) -> None:
-        """Train in the current phase, and wait whenever the node lacks something that may come."""
-        trainer = self._keeper.trainer
-        if self.rest.obstacle is not None or (isinstance(trainer, TrainerProcess) and trainer.is_paused):
-            await self._keeper.release()  # The last phase has parked it.
-        await keep_trying(self._session, self._train_between_rests, self._wait_out)
+    async def attempt(self) -> Situation | Obstacle:
+        try:
+            async with self._attempting():
+                if self.rest.reasons:
+                    return Situation.RESTING
+                return await self._hold(0, contextlib.nullcontext(), self._options)
+        except Obstacle as obstacle:
+            return obstacle.detached()
 
-    async def _train_between_rests(self) -> None:
-        while True:
-            if self.rest.reasons:
-                await self._data.close()
-                if not await self._wait():
-                    return None
-            self._network = StageNetwork(ScopedTransport(self._session.phase_transport, ""))
-            try:
-                return await self._run_phase()
-            except Resting:
-                await self._keeper.release()  # The reason may be gone already, and a parked trainer has no child.
-            finally:
-                await self._network.transport.close()
+    async def release_device(self) -> None:
+        await self._keeper.release()
 
-    async def _wait_out(self, obstacle: Obstacle, seconds: float) -> bool:
+    async def wait_while_resting(self) -> Situation:
+        if not self.rest.reasons:  # The reason has gone while the node was leaving.
+            return Situation.READY
+        await self._data.close()
+        return await self._wait()
+
+    def show_obstacle(self, obstacle: Obstacle) -> None:
         self.rest.block(obstacle)
+
+    async def wait_out(self, obstacle: Obstacle, seconds: float) -> Situation:
         return await self._wait(seconds)
 
-    async def _wait(self, retry_in: float = 0.0) -> bool:
-        """Free the device, and do :meth:`.rest.Rest.wait`."""
-        await self._keeper.release()
+    async def on_idle(self, phase: Phase) -> None:
+        """Free the device. After a stop, export the weights at which the run has ended."""
+        await (self._keeper.release() if phase.state == "paused" else self._keeper.close())
+        has_result = phase.state == "stopped" and self._trained_in is not None
+        if has_result and (state := await final_state(self._session, self._chain.stage)) is not None:
+            await export_base(self._chain, _exports(self._chain), state)
+
+    async def _wait(self, retry_in: float = 0.0) -> Situation:
         gc.collect()  # The peer that has left holds a copy of the model in reference cycles.
         chain = self._session.manifest.chains[self._chain.stage]
         async with self._duty.absent(self.rest):
-            return await self.rest.wait(chain, self._name, self._options.finish, retry_in)
+            should_continue = await self.rest.wait(chain, self._name, self._options.finish, retry_in)
+        return Situation.READY if should_continue else Situation.FINISHED
+
+    async def _close(self) -> None:
+        await self._keeper.close()
+        await self._data.close()
+
+    # --- one attempt
+
+    @contextlib.asynccontextmanager
+    async def _attempting(self) -> AsyncIterator[None]:
+        """Give an attempt a network of its own, so that none of its handlers outlasts it."""
+        trainer = self._keeper.trainer
+        if self.rest.obstacle is not None or (isinstance(trainer, TrainerProcess) and trainer.is_paused):
+            await self._keeper.release()  # The last phase has parked it, and a parked trainer has no child.
+        self._network = StageNetwork(ScopedTransport(self._session.phase_transport, ""))
+        try:
+            yield
+        finally:
+            await self._network.transport.close()
 
     def _outlasting(self, fetching: Lack = Lack.OTHER) -> contextlib.AbstractContextManager[None]:
         """Do :func:`.obstacles.outlasting` while the node loads a chain."""
@@ -152,76 +169,59 @@ class TrainingNode:
     def _on_data_fault(self, error: AtollError | None) -> None:
         self.rest.block(None if error is None else obstacle_of(error, self._session, Lack.DATA))
 
-    async def _run_phase(self) -> None:
-        await self._hold(0, contextlib.nullcontext(), self._options)
-
-    async def _on_idle(self, phase: Phase) -> None:
-        """Free the device. After a stop, export the weights at which the run has ended."""
-        await (self._keeper.release() if phase.state == "paused" else self._keeper.close())
-        has_result = phase.state == "stopped" and self._trained_in is not None
-        if has_result and (state := await final_state(self._session, self._chain.stage)) is not None:
-            await export_base(self._chain, _exports(self._chain), state)
-
     async def _hold(
         self, index: int, loading: contextlib.AbstractAsyncContextManager[Any], options: NodeOptions
-    ) -> None:
-        """Load a chain inside the context ``loading``, and run its peer until it stops."""
-        whole = self._session
-        peers: list[Peer] = []
+    ) -> Situation:
+        """Load a chain inside the context ``loading``, and run its peer until it stops. Raises :class:`Obstacle`."""
+        peer: Peer | None = None
 
         def is_working() -> bool:
-            return not self.rest.state and not any(peer.finished for peer in peers)
+            return not self.rest.state and not (peer is not None and peer.finished)
 
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(asyncio.create_task(stay_awake_while(is_working, self._sleep_lock)).cancel)
-            with self._outlasting():
-                async with self.rest.interrupting(), loading:
-                    chain, trainer = await self._load(stack, index, options)
+            try:
+                with self._outlasting():
+                    async with self.rest.interrupting(), loading:
+                        chain, trainer = await self._load(stack, index, options)
+            except Resting:
+                return Situation.RESTING
             feed = self._data.feed
             self._on_data_fault(None if feed is None else feed.fault)  # Any other obstacle has passed.
-            if whole.steering is not None:  # The trainer may give up, and other settings may suit it.
-                stack.enter_context(outlasting(whole, has_worked=True))
-            stack.push_async_exit(self._leave_chain)
-            if chain.manifest.round.overlap and trainer.device == "cpu":
-                # A round that overlaps training must leave the trainer's cores alone.
-                whole.transport.use_threads(min(cores() - trainer.threads, 2))
-            remember_device(chain.folder, trainer.device)
-            self._limits.note_device(trainer.device)
-            if self._trained_in is None:
-                started(whole, self._name, trainer.device)
-            self._trained_in = whole.manifest.run_id
-            keep_every = self._saving_every(chain.manifest.state.parameters)
-            if options.keep_every is not None:
-                keep_every = options.keep_every
-            arguments = self._peer_arguments(chain, trainer)
-            attending: asyncio.Task[None] | None = None
+            if self._session.steering is not None:  # The trainer may give up, and other settings may suit it.
+                stack.enter_context(outlasting(self._session, has_worked=True))
+            stack.push_async_exit(self._after_interruption)
+            self._note_start(chain, trainer)
 
-            def attend(peer: Peer) -> None:
-                """Have the peer leave its chain as soon as the node may rest."""
-                nonlocal attending
-                peers.append(peer)
-                attending = asyncio.create_task(self.rest.attend(peer, self._keeper, options.finish))
-                attending.add_done_callback(lambda _: peer.leave_to_rest())
-                stack.callback(attending.cancel)
+            async with open_peer(chain, self._island(chain, trainer), self._peer_options(chain, trainer)) as runner:
+                peer = runner.peer
+                # This task ends when the node has a reason to rest and has handed in its work.
+                handing_in = asyncio.create_task(self.rest.attend(peer, self._keeper, options.finish))
+                handing_in.add_done_callback(lambda _: peer.leave_to_rest())
+                stack.callback(handing_in.cancel)
+                runner.depend_on(trainer.watch())
+                if feed is not None:
+                    runner.depend_on(self._data.watch())
+                await runner.run()
 
-            await self._run_peer(
-                chain,
-                arguments.pop("island"),
-                trainer.watch(),
-                *([self._data.watch()] if self._data.feed else []),
-                name=self._name,
-                export=_exports(chain),
-                finish=options.finish,
-                reachable=not options.client_mode,
-                ask=not options.client_mode and not options.announce,
-                keep_every=keep_every,
-                keep_contributions=options.keep_contributions,
-                on_peer=attend,
-                **arguments,
-            )
-            if attending is not None and attending.done() and ending().signal is None:
-                attending.result()
-                raise Resting
+            if handing_in.done() and ending().signal is None:
+                handing_in.result()
+                return Situation.RESTING
+            handing_in.cancel()
+            await self._close()
+            return Situation.FINISHED
+
+    def _note_start(self, chain: Session, trainer: Any) -> None:
+        """Record the device that the trainer has taken, and log the first start."""
+        whole = self._session
+        if chain.manifest.round.overlap and trainer.device == "cpu":
+            # A round that overlaps training must leave the trainer's cores alone.
+            whole.transport.use_threads(min(cores() - trainer.threads, 2))
+        remember_device(chain.folder, trainer.device)
+        self._limits.note_device(trainer.device)
+        if self._trained_in is None:
+            started(whole, self._name, trainer.device)
+        self._trained_in = whole.manifest.run_id
 
     async def _load(self, stack: contextlib.AsyncExitStack, index: int, options: NodeOptions) -> tuple[Session, Any]:
         """Check the machine, open the data, and return a chain that ``stack`` closes, and its trainer."""
@@ -230,15 +230,15 @@ class TrainingNode:
         await keeper.make_way(self._layout(whole.manifest.chains[index]))
         if keeper.trainer is None:
             self._held = Holdings()
-        check = partial(self._check or partial(check_resources, options), held=self._held)
+        check_machine = partial(check_resources, options) if self._machine is None else self._machine.check
+        check = partial(check_machine, held=self._held)
         with self._outlasting(Lack.MODEL):
             chain = await enter(open_chain(whole, self._network, index, bootstrap, options.timeout, check))
         self._chain = chain
-        if self._arranged:
-            devices = self._arranged
-            self._arranged = ()
-            self._world = World(devices) if len(devices) > 1 else None
-            options = replace(options, device=devices[0])
+        devices = self._devices if self._machine is None else self._machine.choose_devices(whole)
+        if devices.names != self._devices.names:  # The first check has found cards that suit the model better.
+            self._devices = devices
+            options = replace(options, device=devices.names[0])
             self._options = options
             await keeper.make_way(self._layout(chain.manifest))
         if index == 0:  # Only the first chain reads the data. It is shared for the whole run, without a chain's prefix.
@@ -283,13 +283,12 @@ class TrainingNode:
         await prepared
         return chain, trainer
 
-    async def _leave_chain(self, kind: type[BaseException] | None, *_: object) -> None:
+    async def _after_interruption(self, kind: type[BaseException] | None, *_: object) -> None:
         """End the trainer and the feed, unless another phase may follow. The trainer then only loses its leases."""
-        if kind is Resting:
+        if kind is None:
             return
         if self._session.steering is None or kind not in (Superseded, asyncio.CancelledError):
-            await self._keeper.close()
-            await self._data.close()
+            await self._close()
         elif isinstance(self._keeper.trainer, TrainerProcess):
             self._keeper.trainer.revoke()
 
@@ -300,7 +299,9 @@ class TrainingNode:
         rules, inner, options = manifest.round, self._session.inner, self._options
         may_be_mps = options.device == "mps" or (options.device == "auto" and sys.platform == "darwin")
         # Such a trainer never tries a larger micro-batch, so it has to be fitted to the batch.
-        is_capped = self._world is not None or options.device_memory is not None or may_be_mps or options.compile
+        is_capped = (
+            self._devices.world is not None or options.device_memory is not None or may_be_mps or options.compile
+        )
         coding = self._coding(manifest)[0]
         return (
             inner.optimizer,
@@ -314,7 +315,7 @@ class TrainingNode:
         )
 
     def _coding(self, manifest: Manifest) -> tuple[Coding | None, str]:
-        encode = self._options.encode if self._world is None else Encode.host
+        encode = self._options.encode if self._devices.world is None else Encode.host
         try:
             return coding_of(manifest, encode, self._options.device)
         except ConfigError as error:
@@ -329,17 +330,47 @@ class TrainingNode:
         if why:
             chain.event("warning", message=f"contributions are encoded on the host: {why}")
         trainer = await TrainerProcess.start(
-            chain.model, chain.data, chain.inner, rules.inner_steps, manifest.budget.rounds, world=self._world,
-            overlap=rules.overlap > 0, fragments=rules.fragments, coding=coding, several=rules.in_flight > 1,
+            chain.model,
+            chain.data,
+            chain.inner,
+            rules.inner_steps,
+            manifest.budget.rounds,
+            world=self._devices.world,
+            overlap=rules.overlap > 0,
+            fragments=rules.fragments,
+            coding=coding,
+            several=rules.in_flight > 1,
             **settings,
-        )  # fmt: skip
+        )
         stack.push_async_callback(trainer.close)
         return trainer
 
-    def _peer_arguments(self, chain: Session, trainer: Any) -> dict[str, Any]:
-        """Return the arguments of ``run_peer`` that depend on the trainer."""
-        rest = trainer.rest if chain.steering is None else self._keeper.rest
-        return {"island": trainer, "over": rest if self._options.finish is Finish.stay else None}
+    def _island(self, chain: Session, trainer: Any) -> Island:
+        """Return what the peer trains."""
+        return trainer
+
+    def _peer_options(self, chain: Session, trainer: Any) -> PeerOptions:
+        options = self._options
+        keep_every = options.keep_every
+        if keep_every is None:
+            keep_every = saving_every(chain.manifest.state.parameters)
+        return PeerOptions(
+            name=self._name,
+            export=_exports(chain),
+            finish=options.finish,
+            is_reachable=not options.client_mode,
+            asks_reachability=not options.client_mode and not options.announce,
+            keep_every=keep_every,
+            keep_contributions=options.keep_contributions,
+            on_finished=partial(self._on_finished, trainer) if options.finish is Finish.stay else None,
+        )
+
+    def _on_finished(self, trainer: Any) -> None:
+        """Free the device of a node that stays after the run's end."""
+        if self._session.steering is None:
+            trainer.rest()
+        else:
+            self._keeper.rest()  # It saves the optimizer's state, which an extension needs.
 
 
 def _exports(chain: Session) -> Path:

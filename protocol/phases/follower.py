@@ -1,4 +1,7 @@
-"""The loop that takes a peer from phase to phase. Nodes, observers and archives supply only how to run a chain.
+"""Takes a peer from phase to phase.
+
+An archive calls :meth:`PhaseFollower.run`, and supplies only how to run a chain. A node also rests and waits, so its
+own loop calls the steps of that method.
 
 Example::
 
@@ -25,6 +28,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from functools import partial
+from typing import Any, TypeVar
 
 from atoll.protocol.base.aio import Wakeup
 from atoll.protocol.base.disk import REFUSED
@@ -51,6 +55,8 @@ from .late_start import LateStart
 from .offers import OfferServer
 from .state_search import StateSearch
 
+T = TypeVar("T")
+
 
 class Superseded(Exception):
     """Unwinds the code that runs a phase, after its peers have left for a newer one. It is not an error."""
@@ -73,10 +79,18 @@ class PhaseFollower:
     """
 
     def __init__(
-        self, gossip: PhaseGossip, signer: Signer, disks: Disks, *, initial: Callable[[Manifest], Floats],
-        recover: Callable[[Manifest, Base], GlobalState | None] = lambda chain, base: None, is_archive: bool = False,
-        name: str = "", version: str = "", is_observer: bool = False,
-    ) -> None:  # fmt: skip
+        self,
+        gossip: PhaseGossip,
+        signer: Signer,
+        disks: Disks,
+        *,
+        initial: Callable[[Manifest], Floats],
+        recover: Callable[[Manifest, Base], GlobalState | None] = lambda chain, base: None,
+        is_archive: bool = False,
+        name: str = "",
+        version: str = "",
+        is_observer: bool = False,
+    ) -> None:
         self.gossip = gossip
         self.phase = gossip.log.newest
         """The phase that this peer is in, which lags behind the newest one while it leaves."""
@@ -97,7 +111,8 @@ class PhaseFollower:
         self._is_reachable = True
         self._wake = Wakeup()
         self._is_stopping = False
-        self._task: asyncio.Task[None] | None = None
+        self._task: asyncio.Future[Any] | None = None
+        self._tidying: asyncio.Task[None] | None = None
         gossip.others = self._known
 
     def _known(self) -> list[PeerId]:
@@ -108,6 +123,11 @@ class PhaseFollower:
         """Whether this peer is leaving its phase for a newer one."""
         return self._log.newest is not self.phase
 
+    @property
+    def is_stopping(self) -> bool:
+        """Whether :meth:`stop` has been called."""
+        return self._is_stopping
+
     def stop(self) -> None:
         """Make :meth:`run` return without entering another phase. The caller stops the peers that it runs."""
         self._is_stopping = True
@@ -117,9 +137,10 @@ class PhaseFollower:
     # --- the loop
 
     async def run(
-        self, run_phase: Callable[[Phase, Transport], Awaitable[None]],
+        self,
+        run_phase: Callable[[Phase, Transport], Awaitable[None]],
         on_idle: Callable[[Phase], Awaitable[None]] | None = None,
-    ) -> Phase:  # fmt: skip
+    ) -> Phase:
         """Follow the run until ``run_phase`` returns in the newest phase or the run is stopped. Return that phase.
 
         Args:
@@ -133,28 +154,50 @@ class PhaseFollower:
         if not self._log.first.access.steerable:
             await run_phase(self.phase, self._transport)
             return self.phase
+        async with self.following():
+            while (phase := await self.enter_newest()) is not None:
+                if phase.state == "running":
+                    async with self.phase_transport() as transport:
+                        await self.until_superseded(run_phase(phase, transport))
+                else:
+                    await self.until_superseded(self.idle(on_idle))
+                if not self.is_superseded:
+                    break
+        return self.phase
+
+    # --- the steps of the loop
+
+    @contextlib.asynccontextmanager
+    async def following(self) -> AsyncIterator[None]:
+        """Answer the organiser and serve the bases of a steerable run. All other steps belong inside this block."""
         await self._offers.start()
         await self._consenter.start()
         try:
-            while not self._is_stopping:
-                phase = self.phase = self._log.newest
-                await self._enter(phase)
-                if self.is_superseded or self._is_stopping:
-                    continue
-                if phase.state == "running":
-                    await self._until_superseded(self._run_chains(phase, run_phase))
-                else:
-                    await self._until_superseded(self._idle(phase, on_idle))
-                if not self.is_superseded:
-                    break
+            yield
+            await self._stop_tidying()
             if not self._is_stopping:
                 await self._tidy(promised=())  # The run is over, and this peer will offer nothing any more.
-            return self.phase
         finally:
+            await self._stop_tidying()
             await self._consenter.close()
             for handover in self._handovers:
                 await handover.close()
             self._handovers = []
+
+    async def enter_newest(self) -> Phase | None:
+        """Enter the newest phase and return it, or None after :meth:`stop`. The last phase's stores must be closed.
+
+        Raises:
+            VersionError: This version cannot read the newest phase.
+        """
+        await self._stop_tidying()
+        while not self._is_stopping:
+            self.phase = self._log.newest
+            await self._enter(self.phase)
+            if not (self.is_superseded or self._is_stopping):
+                self._tidying = asyncio.ensure_future(self._tidy_after_promises())
+                return self.phase
+        return None
 
     async def _enter(self, phase: Phase) -> None:
         """Report a phase, and store those of its bases that this disk can rebuild, so that others can fetch them."""
@@ -193,9 +236,19 @@ class PhaseFollower:
             await self._offers.outlast_promises()
             await self._tidy(self._offers.promised())
 
-    async def _until_superseded(self, work: Awaitable[None]) -> None:
+    async def _stop_tidying(self) -> None:
+        if self._tidying is not None:
+            self._tidying.cancel()
+            await asyncio.gather(self._tidying, return_exceptions=True)
+            self._tidying = None
+
+    async def until_superseded(self, work: Awaitable[T]) -> T | None:
+        """Return the result of ``work``, or None if a newer phase or :meth:`stop` has cut it short.
+
+        When the phase is superseded, the peers inside :meth:`attending` leave. Without any, ``work`` is cancelled.
+        """
+        result = None
         task = self._task = asyncio.ensure_future(work)
-        tidying = asyncio.ensure_future(self._tidy_after_promises())
         change = asyncio.ensure_future(self.gossip.changed(self.phase))
         try:
             await asyncio.wait([task, change], return_when=asyncio.FIRST_COMPLETED)
@@ -209,24 +262,27 @@ class PhaseFollower:
                     peer.leave_chain()
                 await asyncio.wait([task])
             if not task.cancelled():
-                task.result()
+                result = task.result()
         except* Superseded:
             pass
         finally:
             task.cancel()
             change.cancel()
-            tidying.cancel()
-            await asyncio.gather(task, change, tidying, return_exceptions=True)
+            await asyncio.gather(task, change, return_exceptions=True)
+        return result
 
-    async def _run_chains(self, phase: Phase, run_phase: Callable[[Phase, Transport], Awaitable[None]]) -> None:
-        transport = ScopedTransport(self._transport, phase_prefix(phase.manifest))
+    @contextlib.asynccontextmanager
+    async def phase_transport(self) -> AsyncIterator[Transport]:
+        """Yield the transport on which the chains of the current phase run."""
+        transport = ScopedTransport(self._transport, phase_prefix(self.phase.manifest))
         try:
-            await run_phase(phase, transport)
+            yield transport
         finally:
             await transport.close()
 
-    async def _idle(self, phase: Phase, on_idle: Callable[[Phase], Awaitable[None]] | None) -> None:
+    async def idle(self, on_idle: Callable[[Phase], Awaitable[None]] | None) -> None:
         """Stay visible and serve the bases during a pause. After a stop, do so only until others have heard of it."""
+        phase = self.phase
         showing = asyncio.ensure_future(self._show(phase))
         try:
             if on_idle is not None:
@@ -251,10 +307,17 @@ class PhaseFollower:
         while True:
             now = transport.wall()
             record = Record(
-                phase.id, transport.peer_id, now, now + EXPIRES_IN, tuple(transport.addresses()),
-                "waiting" if self._is_node else "observing", GENESIS, version=self._version, name=self._name,
+                phase.id,
+                transport.peer_id,
+                now,
+                now + EXPIRES_IN,
+                tuple(transport.addresses()),
+                "waiting" if self._is_node else "observing",
+                GENESIS,
+                version=self._version,
+                name=self._name,
                 reachable=self._is_reachable,
-            )  # fmt: skip
+            )
             is_stored = False
             with contextlib.suppress(ValueError):  # The wall clock is implausible.
                 key = dht_key(phase.id, bucket_of(transport.peer_id))

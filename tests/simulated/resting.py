@@ -43,7 +43,7 @@ class RestingNode:
         return bool(self.rest.reasons) or self._is_between_lives
 
     async def run(self, live):
-        """Train and rest in turn, like ``TrainingNode``. ``live`` runs a life of the peer to its end."""
+        """Train and rest in turn, as a node does. ``live`` runs a life of the peer to its end."""
         swarm, rest = self._swarm, self.rest
         while swarm.leaving_since == math.inf:
             if rest.reasons:

@@ -8,12 +8,12 @@ import sys
 import traceback
 
 from atoll.protocol.base.child_process import Parent, report
-from atoll.protocol.base.errors import AtollError
+from atoll.protocol.base.errors import AtollError, RunOver
 from atoll.protocol.base.shutdown import ending, run_to_end
 from atoll.protocol.pipeline.box import Box
 
-from ..daemon import take_part
-from ..session import Session
+from ..daemon import display_name, node_session
+from ..life import live
 from .box_channel import Ended, Listening, Logged, News, Setup, load_options
 from .stage_box import local_addresses
 from .stage_node import StageNode
@@ -21,13 +21,13 @@ from .stage_node import StageNode
 
 async def _run(parent: Parent, setup: Setup, box: Box) -> int:
     options = load_options(setup.options)
-
-    async def train(session: Session, name: str) -> None:
-        parent.send(Listening(local_addresses(session)))
-        await StageNode(session, options, name, None, box=box).run()
-
     try:
-        code = await take_part(options, lambda event: parent.send(Logged(event)), train, box_pass=setup.box_pass)
+        async with node_session(options, lambda event: parent.send(Logged(event)), box_pass=setup.box_pass) as session:
+            parent.send(Listening(local_addresses(session)))
+            await live(session, StageNode(session, options, display_name(options, session), box=box))
+        code = ending().code
+    except RunOver:  # The session has logged the end.
+        code = 0
     except AtollError as error:
         parent.send(Ended(report(error)))
         return error.exit_code

@@ -41,6 +41,7 @@ from atoll.protocol.wire.messages import decode
 from atoll.protocol.wire.peer_records import MAX_NAME
 from atoll.protocol.wire.ticket import MAX_SPEED, Badge
 
+from ..life import live
 from ..options import NodeOptions
 from ..session import IDENTITY_FILE, Session
 from .box_channel import Ended, Listening, Logged, News, Setup, dump_options
@@ -87,16 +88,20 @@ class StageBox:
                 session.event("warning", message=warning)
         self._session, self._devices, self._box = session, devices, Box(peers, 0)
         options = replace(
-            options, name=name, state=session.folder, box_size=size, memory_share=int(available_memory() / size),
+            options,
+            name=name,
+            state=session.folder,
+            box_size=size,
+            memory_share=int(available_memory() / size),
             threads=options.threads or max(pool_threads() // size, 1),
             caps=Caps(options.caps.upload / size, options.caps.download / size),
-        )  # fmt: skip
+        )
         self._nodes = [
             _Node(session, self._box, index, node_options(options, index, devices[index]), on_event)
             for index in range(1, size)
         ]
         self._stages: list[int] = []
-        self._first = StageNode(session, options, name, None, box=self._box, on_stage=self._place)
+        self._first = StageNode(session, options, name, box=self._box, on_stage=self._place)
         self._box.addresses[0] = local_addresses(session)
         session.signer.box_pass = make_pass(session.manifest.first.run_id, session.signer, peers[0], 0, size)
         session.transport.caps = options.caps
@@ -104,7 +109,9 @@ class StageBox:
 
     async def run(self) -> None:
         """Train until all nodes have finished or a signal arrives. Raises AtollError if one fails for good."""
-        loop, first, ends_at = asyncio.get_running_loop(), asyncio.create_task(self._first.run()), math.inf
+        loop = asyncio.get_running_loop()
+        first = asyncio.create_task(live(self._session, self._first))
+        ends_at = math.inf
 
         def interrupt() -> None:
             first.cancel()
@@ -278,11 +285,15 @@ def node_options(options: NodeOptions, index: int, device: str) -> NodeOptions:
 
     suffix = f"/{index}"
     return replace(
-        options, address=str(RunAddress.parse(options.address)), state=node_folder(options.state, index), device=device,
+        options,
+        address=str(RunAddress.parse(options.address)),
+        state=node_folder(options.state, index),
+        device=device,
         name=options.name and options.name[: MAX_NAME - len(suffix)] + suffix,
         seed=None if options.seed is None else options.seed + index,
-        listen=tuple(map(shifted, options.listen)), announce=tuple(map(shifted, options.announce)),
-    )  # fmt: skip
+        listen=tuple(map(shifted, options.listen)),
+        announce=tuple(map(shifted, options.announce)),
+    )
 
 
 def local_addresses(session: Session) -> list[str]:

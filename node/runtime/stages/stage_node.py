@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import atoll
-from atoll.node.islands.ranks.world import World
 from atoll.node.islands.stage_process import StageProcess, TrainerLost
 from atoll.node.islands.trainer.restarts import MAX_RESTARTS, Restarts
 from atoll.node.models.config import DataConfig
@@ -23,8 +22,11 @@ from atoll.protocol.pipeline.volunteer import Volunteer
 from atoll.protocol.rules.manifest import Manifest
 
 from ..checks.resources import allowed_chains
+from ..machine import Devices
+from ..obstacles import Obstacle
 from ..options import NodeOptions
-from ..peer_runner import run_peer, saving_every
+from ..participant import Situation
+from ..peer_runner import PeerOptions
 from ..session import Session
 from ..training_node import TrainingNode
 
@@ -35,9 +37,9 @@ RESTARTS = MAX_RESTARTS
 
 
 class StageNode(TrainingNode):
-    """Takes part in a run with stages. It uses one device, whatever its ``world`` is.
+    """Takes part in a run with stages. It uses one device, however many it is given.
 
-    It takes the arguments of :class:`TrainingNode`.
+    Its first arguments are those of :class:`TrainingNode`.
 
     Args:
         box: The box that this node belongs to, if any.
@@ -45,12 +47,19 @@ class StageNode(TrainingNode):
     """
 
     def __init__(
-        self, session: Session, options: NodeOptions, name: str, world: World | None, *,
-        run_peer: Callable[..., Awaitable[None]] = run_peer, saving_every: Callable[[int], float] = saving_every,
-        box: Box | None = None, on_stage: Callable[[int], None] = lambda stage: None, **arguments: Any,
-    ) -> None:  # fmt: skip
-        self._box, self._on_stage = box, on_stage
-        super().__init__(session, options, name, world, run_peer=run_peer, saving_every=saving_every, **arguments)
+        self,
+        session: Session,
+        options: NodeOptions,
+        name: str,
+        devices: Devices | None = None,
+        *,
+        box: Box | None = None,
+        on_stage: Callable[[int], None] = lambda stage: None,
+    ) -> None:
+        self._box = box
+        self._on_stage = on_stage
+        self._restarts = Restarts()
+        super().__init__(session, options, name, devices)
         if box is not None:
             session.transport.local_peers = box.peers
 
@@ -63,28 +72,49 @@ class StageNode(TrainingNode):
         advice = "start one node for each GPU instead, each with its own --device cuda:N and --state"
         if self._box is None and max(options.world.gpus or 1, options.world.processes) > 1:
             raise UsageError(f"this run has stages, {cause}; {advice}")
-        if self._world is not None:
+        if self._devices.world is not None:
             session.event("warning", message=f"{cause}, so only {options.device} is used; {advice}")
         if options.encode == "device":
             session.event("warning", message="--encode has no effect in a run with stages")
 
-    async def _run_phase(self) -> None:
-        """Train until all stages have finished, the phase ends or a signal arrives. Raises AtollError."""
+    async def attempt(self) -> Situation | Obstacle:
+        """Hold one stage after another, until all have finished or the node has to leave."""
+        try:
+            async with self._attempting():
+                if self.rest.reasons:
+                    return Situation.RESTING
+                stage: int | None = await self._choose_stage()
+                is_restart = False
+                while stage is not None and ending().signal is None:
+                    try:
+                        options = await self._begin_stage(stage, is_restart=is_restart)
+                        if await self._hold(stage, self._volunteer.loading(stage), options) is Situation.RESTING:
+                            return Situation.RESTING
+                    except TrainerLost:  # The same stage starts again, from the last commit.
+                        is_restart = True
+                    else:
+                        is_restart = False
+                        stage = self._volunteer.next_stage
+                return Situation.FINISHED
+        except Obstacle as obstacle:
+            return obstacle.detached()
+
+    async def _choose_stage(self) -> int:
         session, options = self._session, self._options
         self._volunteer = Volunteer(
-            session.phase_transport, session.signer, session.manifest, session.event, name=self._name,
-            version=atoll.__version__, is_reachable=not options.client_mode, pinned=options.stage,
+            session.phase_transport,
+            session.signer,
+            session.manifest,
+            session.event,
+            name=self._name,
+            version=atoll.__version__,
+            is_reachable=not options.client_mode,
+            pinned=options.stage,
             size=len(self._box.peers) if self._box is not None and not self._box.index else 1,
-        )  # fmt: skip
+        )
         session.event("state", state="starting")
         session.event("preparing", task="stage")
-        stage: int | None = await self._volunteer.choose(self._previous_stage())
-        while stage is not None and ending().signal is None:
-            with contextlib.suppress(OSError):  # At worst, the node chooses anew after a restart.
-                replace_file(session.folder / STAGE_FILE, f"{stage}\n".encode())
-            self._on_stage(stage)
-            await self._keep(stage)
-            stage = self._volunteer.next_stage
+        return await self._volunteer.choose(self._previous_stage())
 
     def _previous_stage(self) -> int | None:
         with contextlib.suppress(OSError, ValueError):
@@ -92,23 +122,22 @@ class StageNode(TrainingNode):
             return stage if 0 <= stage < len(self._session.manifest.chains) else None
         return None
 
-    async def _keep(self, stage: int) -> None:
-        """Hold a stage until its peer stops. When its trainer is lost, start again from the last commit."""
-        chains = self._session.manifest.chains
+    async def _begin_stage(self, stage: int, *, is_restart: bool) -> NodeOptions:
+        """Announce the stage that the node is about to load, and return the options with which to load it."""
         options = self._options
-        is_restart = False
-        if self._keeper.trainer is None or stage != self._chain.stage:
-            self._restarts = Restarts()
-        while ending().signal is None:
-            with contextlib.suppress(TrainerLost):
-                if is_restart:
-                    await self._restarts.wait()
-                self._session.event("stage", stage=stage, stages=len(chains), parameters=chains[stage].state.parameters)
-                await self._hold(stage, self._volunteer.loading(stage), options)
-                return
+        if is_restart:
+            await self._restarts.wait()
             # The stage has fitted before. If another program has filled the GPU since, the trainer waits for it.
             options = replace(options, skip_check=True)
-            is_restart = True
+        else:
+            with contextlib.suppress(OSError):  # At worst, the node chooses anew after a restart.
+                replace_file(self._session.folder / STAGE_FILE, f"{stage}\n".encode())
+            self._on_stage(stage)
+            if self._keeper.trainer is None or stage != self._chain.stage:
+                self._restarts = Restarts()
+        chains = self._session.manifest.chains
+        self._session.event("stage", stage=stage, stages=len(chains), parameters=chains[stage].state.parameters)
+        return options
 
     def _layout(self, manifest: Manifest) -> object:
         inner = self._session.inner
@@ -129,6 +158,9 @@ class StageNode(TrainingNode):
         manifest = self._session.manifest.stage_manifests[chain.stage]
         return await stack.enter_async_context(StageProcess(manifest, chain.data, restarts=self._restarts, **settings))
 
-    def _peer_arguments(self, chain: Session, trainer: Any) -> dict[str, Any]:
-        island = LaneMember(chain.transport, self._session.manifest.stage_manifests[chain.stage], trainer)
-        return {"island": island, "make_peer": partial(StagePeer, volunteer=self._volunteer, box=self._box)}
+    def _island(self, chain: Session, trainer: Any) -> LaneMember:
+        return LaneMember(chain.transport, self._session.manifest.stage_manifests[chain.stage], trainer)
+
+    def _peer_options(self, chain: Session, trainer: Any) -> PeerOptions:
+        make_peer = partial(StagePeer, volunteer=self._volunteer, box=self._box)
+        return replace(super()._peer_options(chain, trainer), make_peer=make_peer, on_finished=None)

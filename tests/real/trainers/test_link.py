@@ -24,7 +24,7 @@ torch.distributed.all_gather_single = broken
 ARRANGED = """
 import sys
 if "node" in sys.orig_argv:
-    from atoll.node.runtime import daemon
+    from atoll.node.runtime import machine
     from atoll.node.runtime.checks.arrangement import Arrangement
     from atoll.node.islands.ranks.link import Link
 
@@ -34,8 +34,8 @@ if "node" in sys.orig_argv:
     async def arrange(*_):
         return Arrangement({chosen}, "chosen for a test", Link(1e9))
 
-    vars(daemon).update(offered_devices=offered, arrange=arrange, survey_devices=list, cards_of=lambda *_: "ab")
-    daemon.is_open = lambda _: True
+    vars(machine).update(offered_devices=offered, arrange=arrange, survey_devices=list, cards_of=lambda *_: "ab")
+    machine.is_open = lambda _: True
 """
 
 

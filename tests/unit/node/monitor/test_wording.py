@@ -126,14 +126,15 @@ def test_a_node_says_farewell_after_its_session_has_closed_unless_it_fails(tmp_p
     folder = tmp_path / "my  node"
     session = SimpleNamespace(manifest=phase.manifest, phase=phase, folder=folder, signer=SimpleNamespace(peer_id=PEER))
 
-    async def take_part(options, echo, train, check):
-        await train(session, "reef")
+    @contextlib.asynccontextmanager
+    async def node_session(options, echo, check):
+        yield session
         store(folder, 4 if error else 10)
         if error:
             raise error("the end")
 
-    monkeypatch.setattr(daemon, "take_part", take_part)
-    monkeypatch.setattr(daemon, "_train", lambda *_, **__: asyncio.sleep(0))
+    monkeypatch.setattr(daemon, "node_session", node_session)
+    monkeypatch.setattr(daemon, "_build_node", lambda *_: SimpleNamespace(run=lambda: asyncio.sleep(0)))
     with pytest.raises(error) if error else contextlib.nullcontext():
         asyncio.run(daemon.run_node(NodeOptions(str(ADDRESS), device="cpu", log=LogStyle.plain)))
     said = capsys.readouterr().out
@@ -148,16 +149,17 @@ def test_a_node_that_loses_its_seat_queues_again_and_still_hears_a_signal(tmp_pa
     )
     errors = [lapse_of(phase.manifest)]
 
-    async def take_part(options, echo, train, check):
-        await train(session, "reef")
+    @contextlib.asynccontextmanager
+    async def node_session(options, echo, check):
+        yield session
         if errors:
             with on_signals(lambda: None):  # As a node that trains does.
                 raise errors.pop()
         signal.raise_signal(signal.SIGINT)
         await asyncio.sleep(30)
 
-    monkeypatch.setattr(daemon, "take_part", take_part)
-    monkeypatch.setattr(daemon, "_train", lambda *_, **__: asyncio.sleep(0))
+    monkeypatch.setattr(daemon, "node_session", node_session)
+    monkeypatch.setattr(daemon, "_build_node", lambda *_: SimpleNamespace(run=lambda: asyncio.sleep(0)))
     options = NodeOptions(str(ADDRESS), device="cpu", log=LogStyle.plain)
     assert run_to_end(daemon.run_node(options)) == 130
     said = capsys.readouterr().out

@@ -68,7 +68,8 @@ def test_a_removed_node_ends_while_it_runs_no_peer_and_is_not_restarted(monkeypa
         session = SimpleNamespace(transport=SimpleNamespace(admission=admission), signer=SimpleNamespace(peer_id=PEER))
         admission.dismiss([PEER])
         admission.refuse(Removed("it has failed"))
-        await asyncio.wait_for(removal.until_removed(session, asyncio.Event().wait()), 30)
+        async with asyncio.timeout(30), removal.until_removed(session):
+            await asyncio.Event().wait()
 
     with pytest.raises(Removed, match="it has failed") as raised:
         asyncio.run(rest_for_ever())

@@ -17,7 +17,8 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, read_model_table
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.organiser.exports.saved_weights import read_weights
-from atoll.node.runtime import observer, peer_runner, training_node
+from atoll.node.runtime import life, observer, peer_runner, training_node
+from atoll.node.runtime.model_follower import ModelFollower
 from atoll.node.runtime.options import NodeOptions
 from atoll.node.runtime.remote_weights import download_model
 from atoll.node.runtime.session import MANIFEST_FILE, Session, open_chains
@@ -36,6 +37,7 @@ from atoll.protocol.wire.peer_records import Record, bucket_of, dht_key, seal_re
 
 from ....simulated.island import SimulatedIsland
 from ....simulated.lanes import SHAPE
+from .fake_peers import never_rest, opening_peer
 
 ROUNDS = 4
 MODEL = {"width": 16, "layers": 2, "heads": 2, "kv_heads": 2, "ffn": 32, "context": 16}
@@ -70,11 +72,17 @@ class Run:
             shutil.copy(self.nodes / MANIFEST_FILE, folder)
             step_time = slowest if chain is self.manifest.chains[-1] else 0.1
             peer = self.peers[chain.index] = Peer(
-                transport=chain_transports(transport, self.manifest)[chain.index], signer=FastSigner(transport.peer_id),
-                manifest=chain, store=self.store(folder, chain), events=lambda *_, **__: None, on_head=on_head,
-                theta0=spec_of(read_model_table(chain.model)).initial, name=folder.name, linger=math.inf,
+                transport=chain_transports(transport, self.manifest)[chain.index],
+                signer=FastSigner(transport.peer_id),
+                manifest=chain,
+                store=self.store(folder, chain),
+                events=lambda *_, **__: None,
+                on_head=on_head,
+                theta0=spec_of(read_model_table(chain.model)).initial,
+                name=folder.name,
+                linger=math.inf,
                 island=SimulatedIsland(chain.state.parameters, step_time=step_time),
-            )  # fmt: skip
+            )
             await peer.run()
 
         for chain in self.manifest.chains:
@@ -93,11 +101,18 @@ class Run:
             with contextlib.closing(self.store(folder, manifest.chains[0])) as store:
                 return await work(
                     Session(
-                        folder, manifest.run_id, manifest, read_model_table(manifest.model), None,
-                        InnerConfig.from_table(manifest.inner), FastSigner(transport.peer_id), transport, store,
+                        folder,
+                        manifest.run_id,
+                        manifest,
+                        read_model_table(manifest.model),
+                        None,
+                        InnerConfig.from_table(manifest.inner),
+                        FastSigner(transport.peer_id),
+                        transport,
+                        store,
                         EventLog(None, echo=self.events.append),
                     )
-                )  # fmt: skip
+                )
 
         return await self.network.host(name).run(program)
 
@@ -125,9 +140,14 @@ class Run:
 @pytest.fixture(scope="module", params=[1, 2], ids=["plain", "stages"])
 def manifest(request, small_corpus):
     return new_manifest(
-        data=small_corpus, model=MODEL, batch=4, rounds=ROUNDS, codec="float32", stages={"count": request.param},
+        data=small_corpus,
+        model=MODEL,
+        batch=4,
+        rounds=ROUNDS,
+        codec="float32",
+        stages={"count": request.param},
         round={"inner_steps": 50, "quorum": 1},
-    )  # fmt: skip
+    )
 
 
 @pytest.fixture
@@ -299,6 +319,25 @@ def test_an_observer_scores_the_whole_model_and_reports_the_slowest_chain(run):
     assert set(reached.values()) == {ROUNDS}
 
 
+def test_the_released_way_to_observe_runs_its_tasks_and_its_final_work(run):
+    done = []
+
+    async def note(name):
+        done.append(name)
+
+    async def work(session):
+        async with open_chains(session, [], 30.0) as chains:
+            follower = ModelFollower(session, chains, lambda step: step == ROUNDS, lambda whole: note("model"))
+            await follower.observe(peer_runner.run_peer, note("task"), afterwards=lambda wait: note("final work"))
+
+    async def main():
+        run.train()
+        await run.follow("observer", work)
+
+    run.network.run(main(), limit=600)
+    assert done == ["task", "model", "final work"]
+
+
 def test_state_folders_give_the_newest_model(run, capsys):
     run.finish()
     run.stack.close()
@@ -355,11 +394,13 @@ def test_a_stage_gets_the_trainer_options_and_starts_again_when_its_trainer_is_l
     async def check(options, manifest, store, log, held):
         checked.append((options.skip_check, store.run_id))
 
-    async def run_peer(chain, island, watch, *, export, **arguments):
-        assert export == chain.folder / "stage-1" / "checkpoints"
+    async def run_peer(chain, island, options):
+        assert options.export == chain.folder / "stage-1" / "checkpoints"
         if len(started) == 1:
             raise TrainerLost("it was killed")
 
+    monkeypatch.setattr(training_node, "open_peer", opening_peer(run_peer))
+    monkeypatch.setattr(training_node.Rest, "attend", never_rest)
     monkeypatch.setattr(stage_node, "StageProcess", Trainer)
     monkeypatch.setattr(training_node, "check_resources", check)
     monkeypatch.setattr(training_node, "prepare", lambda *_, **__: None)
@@ -367,7 +408,7 @@ def test_a_stage_gets_the_trainer_options_and_starts_again_when_its_trainer_is_l
     options = NodeOptions(str(address), run.folder, stage=1, compile=True, device_memory=2**31)
 
     def work(session):
-        return stage_node.StageNode(session, options, "node", None, run_peer=run_peer).run()
+        return life.live(session, stage_node.StageNode(session, options, "node"))
 
     run.network.run(run.follow("node", work), limit=600)
     assert started == [(1, True, 2**31, started[0][3])] * 2

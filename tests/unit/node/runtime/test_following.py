@@ -10,7 +10,9 @@ import pytest
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
+from atoll.node.runtime import life
 from atoll.node.runtime import session as sessions
+from atoll.node.runtime.machine import Devices
 from atoll.node.runtime.obstacles import Obstacle
 from atoll.node.runtime.options import NodeOptions
 from atoll.node.runtime.session import MANIFEST_FILE, Session, Steering, open_store
@@ -42,6 +44,8 @@ from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
 from atoll.protocol.wire.messages import GENESIS, NO_DIGEST
 from atoll.protocol.wire.transition import seal
 from atoll.protocol.wire.transport import Admission
+
+from .fake_peers import never_rest, opening_peer
 
 OWNER = Ed25519Signer.from_seed(bytes(32))
 MODEL = {"width": 16, "heads": 2, "kv_heads": 2, "ffn": 32, "layers": 1, "context": 8}
@@ -109,11 +113,15 @@ def live(first, tmp_path, monkeypatch):
         if short:
             raise short[0]
 
-    async def run_peer(*arguments, **options):
+    async def run_peer(*arguments):
         calls.append("train")
         if faults:
             raise faults.pop()
         await asyncio.Event().wait()
+
+    monkeypatch.setattr("atoll.node.runtime.training_node.open_peer", opening_peer(run_peer))
+    monkeypatch.setattr("atoll.node.runtime.rest.Rest.attend", never_rest)
+    machine = SimpleNamespace(check=check, choose_devices=lambda session: Devices(("cpu",)))
 
     async def program(transport, owner):
         transport.use_threads = lambda count: None
@@ -131,12 +139,21 @@ def live(first, tmp_path, monkeypatch):
         async with contextlib.AsyncExitStack() as stack, PhaseGossip(transport, log, disks) as gossip:
             follower = PhaseFollower(gossip, signer, disks, initial=lambda chain: spec_of(model).initial())
             session = Session(
-                tmp_path, first.run_id, first, model, DataConfig(), InnerConfig(), signer, transport,
-                open_store(stack, tmp_path, first, events), events, steering=Steering(follower, transport, None),
-            )  # fmt: skip
+                tmp_path,
+                first.run_id,
+                first,
+                model,
+                DataConfig(),
+                InnerConfig(),
+                signer,
+                transport,
+                open_store(stack, tmp_path, first, events),
+                events,
+                steering=Steering(follower, transport, None),
+            )
             session.files = SimpleNamespace()
-            node = Node(session, NodeOptions(str(address), device="cpu"), "", None, run_peer=run_peer, check=check)
-            running = asyncio.create_task(node.run())
+            node = Node(session, NodeOptions(str(address), device="cpu"), "", machine=machine)
+            running = asyncio.create_task(life.live(session, node))
             await asyncio.sleep(1)
             try:
                 await owner(steer, short, calls)

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
 import threading
-from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -14,12 +12,15 @@ import numpy as np
 import pytest
 
 from atoll.node.monitor.divergence import DivergenceDetector
-from atoll.node.runtime import observer, obstacles, peer_runner
+from atoll.node.runtime import model_follower, observer, obstacles
 from atoll.node.runtime.model_follower import ModelFollower
+from atoll.node.runtime.session_phases import SessionPhases
 from atoll.protocol.base.errors import DataUnavailable, ModelUnavailable, UsageError
 from atoll.protocol.pipeline.whole import WholeModel
 from atoll.protocol.rules.commits import Position
 from atoll.protocol.wire.messages import GENESIS, Head
+
+from .fake_peers import opening_peer
 
 
 @pytest.fixture(autouse=True)
@@ -42,19 +43,14 @@ async def score_phase(evaluator, told):
 
 def test_an_observer_finds_out_whether_it_can_be_reached(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody has to dial it in a round; but a server of the DHT that answers nobody costs all who look something up."""
-    signature = inspect.signature(observer.run_peer)
-    lived: list[dict[str, Any]] = []
+    asked: list[bool] = []
 
-    async def live(*arguments: Any, **named: Any) -> None:
-        bound = signature.bind(*arguments, **named)
-        bound.apply_defaults()
-        lived.append(bound.arguments)
-        for work in bound.arguments["beside"]:
-            work.close()
+    async def run(session: Any, island: Any, options: Any, others: Any) -> None:
+        asked.append(options.asks_reachability)
 
-    monkeypatch.setattr(observer, "run_peer", live)
+    monkeypatch.setattr(model_follower, "open_peer", opening_peer(run))
     asyncio.run(score_phase(None, []))
-    assert [call["ask"] for call in lived] == [True]
+    assert asked == [True]
 
 
 def test_an_observer_that_is_told_to_leave_after_the_run_scores_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -67,23 +63,23 @@ def test_an_observer_that_is_told_to_leave_after_the_run_scores_no_more(monkeypa
         assert go.wait(20)
         return 1.0
 
-    async def live(follower: Any, _: Any, *beside: Any, afterwards: Any, name: str) -> None:
-        for work in beside:
-            work.close()
+    async def run(follower: Any, name: str) -> None:
         for step in (1, 2):
             position = Position(Head(bytes([step]) * 32, step, step, step, step), 0, 0)
             await follower._on_model(WholeModel(position, b"", np.zeros(1, np.float32), ""))
-        told = asyncio.Event()
-        leaving = asyncio.create_task(afterwards(partial(peer_runner._wait, told)))
-        assert await asyncio.to_thread(begun.wait, 20)
-        assert not leaving.done()
-        told.set()
-        await leaving
 
-    monkeypatch.setattr(ModelFollower, "observe", live)
+    async def main() -> None:
+        scoring = asyncio.create_task(score_phase(SimpleNamespace(loss=loss, drift=lambda _: None), told))
+        assert await asyncio.to_thread(begun.wait, 20)
+        assert not scoring.done()
+        signalled.set()
+        await scoring
+
+    signalled = asyncio.Event()
+    monkeypatch.setattr(ModelFollower, "open_peers", opening_peer(run, signalled))
     told: list[str] = []
     try:
-        asyncio.run(score_phase(SimpleNamespace(loss=loss, drift=lambda _: None), told))
+        asyncio.run(main())
     finally:
         go.set()
     assert (len(scores), told) == (1, [])
@@ -104,11 +100,11 @@ def test_an_observer_waits_for_a_setting_the_model_and_the_data_in_turn(monkeypa
         events.append({"state": "working"})
 
     events = []
+    one_phase = SessionPhases(SimpleNamespace(steering=None))
     replaced = {
         "check_helping": failing_once(UsageError("no helpers")),
         "open_chains": failing_once(ModelUnavailable("gated")),
         "open_data": failing_once(DataUnavailable("deleted")),
-        "follow": lambda session, run_phase, on_idle: run_phase(),
         "RunAddress": SimpleNamespace(parse=lambda text: SimpleNamespace(peer_ids=[])),
         "prepare": lambda *_, **__: None,
         "score_phase": note,
@@ -116,14 +112,20 @@ def test_an_observer_waits_for_a_setting_the_model_and_the_data_in_turn(monkeypa
     for name, value in replaced.items():
         monkeypatch.setattr(observer, name, value)
     monkeypatch.setattr(observer._Observer, "_start_evaluator", lambda _: asyncio.sleep(0))
+    monkeypatch.setattr("atoll.node.runtime.life.following_phases", lambda _: contextlib.nullcontext(one_phase))
     monkeypatch.setattr(obstacles, "RETRY_DELAY", 0.001)
     admission = SimpleNamespace(check=lambda: None)
     session: Any = SimpleNamespace(
-        manifest=SimpleNamespace(data={}, phase=1), data=None, steering=object(), phases=None, bootstrap=list,
+        manifest=SimpleNamespace(data={}, phase=1),
+        data=None,
+        steering=object(),
+        phases=None,
+        bootstrap=list,
         folder=None,
-        store=SimpleNamespace(seen=GENESIS), event=lambda kind, **fields: kind == "rest" and events.append(fields),
+        store=SimpleNamespace(seen=GENESIS),
+        event=lambda kind, **fields: kind == "rest" and events.append(fields),
         transport=SimpleNamespace(admission=admission, bytes_sent=0, bytes_received=0, contacts=list),
-    )  # fmt: skip
+    )
     options: Any = SimpleNamespace(
         caps=None, address="", timeout=1.0, every=1, data_cache=None, device="cpu", threads=1
     )

@@ -29,6 +29,7 @@ from atoll.protocol.rules.phases import base_at
 from atoll.protocol.wire.messages import NO_DIGEST, Head
 from tests.support.mock_hub_uploads import EXPIRED, FULL, TOKEN, logged_in
 
+from .fake_peers import opening_peer
 from .observers import MODEL, ObserverSession
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:Use .content=")]
@@ -188,20 +189,18 @@ def test_a_server_states_the_size_of_the_kept_uploads_and_one_more(hub, observer
 
 @pytest.mark.parametrize(("step", "is_stopped"), [(9, False), (3, False), (3, True)])
 def test_an_upload_has_the_loss_of_its_own_step(hub, observer, monkeypatch, step, is_stopped):
-    async def observe(follower, _, ends, *, afterwards, name):
+    async def run(follower, name):
         await follower._on_model(observer.model(step))
-        await afterwards(AsyncMock(return_value=True))
-        await ends
 
-    async def follow(session, run_phase, on_idle):
+    async def live(session, participant):
         if is_stopped:
-            await on_idle(SimpleNamespace(state="stopped", outer_step=step))
+            await participant.on_idle(SimpleNamespace(state="stopped", outer_step=step))
         else:
             await observing.score_phase(session, options, evaluator, [job])
 
     evaluator = SimpleNamespace(loss=lambda _: 1.25, drift=lambda _: 0.75)
     replaced = {
-        "follow": follow,
+        "live": live,
         "base_model": AsyncMock(return_value=observer.model(step)),
         "open_data": lambda *_: contextlib.nullcontext(),
         "divergence_detector": AsyncMock(return_value=Mock()),
@@ -213,7 +212,7 @@ def test_an_upload_has_the_loss_of_its_own_step(hub, observer, monkeypatch, step
     for name, value in replaced.items():
         monkeypatch.setattr(observing, name, value)
     monkeypatch.setattr(observing._Observer, "_start_evaluator", AsyncMock(return_value=evaluator))
-    monkeypatch.setattr(observing.ModelFollower, "observe", observe)
+    monkeypatch.setattr(observing.ModelFollower, "open_peers", opening_peer(run))
     on_server = {"loss/validation": [(0, 5.0), (2, 4.0)]}
     monkeypatch.setattr("atoll.node.runtime.contributors.ask_results", AsyncMock(return_value=on_server))
     observer.chains = [None]

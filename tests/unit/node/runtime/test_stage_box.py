@@ -14,7 +14,7 @@ from atoll.node.islands.device_survey import Card, Survey
 from atoll.node.islands.ranks import local_ranks
 from atoll.node.islands.ranks.world_options import WorldOptions
 from atoll.node.monitor.console import ConsoleEcho, LogStyle
-from atoll.node.runtime import daemon
+from atoll.node.runtime.machine import Machine
 from atoll.node.runtime.options import Encode, NodeOptions
 from atoll.node.runtime.stages import stage_box
 from atoll.node.runtime.stages.box_channel import Ended, Logged, Setup, load_options
@@ -58,20 +58,24 @@ def run_box(tmp_path, monkeypatch):
             return Child()
 
         def first_node(*arguments, on_stage, box):
-            async def train():
-                on_stage(1)
+            return SimpleNamespace(on_stage=on_stage)
 
-            return SimpleNamespace(run=train)
+        async def live(session, node):
+            node.on_stage(1)
 
         monkeypatch.setattr(stage_box, "ChildProcess", SimpleNamespace(start=start))
         monkeypatch.setattr(stage_box, "StageNode", first_node)
+        monkeypatch.setattr(stage_box, "live", live)
         monkeypatch.setattr(stage_box, "RESTART_AFTER", (0.001, 1.0))
         monkeypatch.setattr(stage_box, "LOOK_EVERY", 0.001)
         transport = SimpleNamespace(bound=lambda: ["/ip4/0.0.0.0/tcp/7"], admission=SimpleNamespace(badge=b""))
         session = SimpleNamespace(
-            folder=tmp_path, signer=Ed25519Signer.from_seed(bytes(32)), manifest=manifest, transport=transport,
+            folder=tmp_path,
+            signer=Ed25519Signer.from_seed(bytes(32)),
+            manifest=manifest,
+            transport=transport,
             event=lambda event, **fields: events.append({"event": event, **fields}),
-        )  # fmt: skip
+        )
         given, names = NodeOptions(address, **options), [f"cuda:{n}" for n in range(devices)]
         asyncio.run(stage_box.StageBox(session, given, "r" * 32, names, events.append).run())
         return setups, events, transport
@@ -82,10 +86,14 @@ def run_box(tmp_path, monkeypatch):
 def test_each_node_gets_its_stage_device_port_folder_and_share_but_no_secret(run_box, tmp_path):
     invitation = Invitation.issue(MANIFEST.run_id, KEY, [KEY.peer_id], uses=1, expires=LATEST)
     setups, events, transport = run_box(
-        [[STARTED, Ended()]] * 2, devices=3, caps=Caps(upload=9e6), data=Path("d\udcff"),
+        [[STARTED, Ended()]] * 2,
+        devices=3,
+        caps=Caps(upload=9e6),
+        data=Path("d\udcff"),
         address=RunAddress(ADDRESS.run_id, ADDRESS.peers, invitation).with_secret(),
-        listen=("/ip4/0.0.0.0/tcp/4000", "/ip6/::/tcp/0"), announce=("/dns4/example.org/tcp/5000",),
-    )  # fmt: skip
+        listen=("/ip4/0.0.0.0/tcp/4000", "/ip6/::/tcp/0"),
+        announce=("/dns4/example.org/tcp/5000",),
+    )
     last = load_options(setups[1].options)
     assert (last.stage, last.device, last.state, last.data) == (3, "cuda:2", tmp_path / "node-2", Path("d\udcff"))
     assert last.listen + last.announce == ("/ip4/0.0.0.0/tcp/4002", "/ip6/::/tcp/0", "/dns4/example.org/tcp/5002")
@@ -170,8 +178,8 @@ def test_the_console_does_not_hide_a_box_behind_its_first_node():
 
 
 @pytest.fixture
-def start(monkeypatch, capsys):
-    """Return a function that starts a node with three GPUs, and returns the devices that it trains on and its words."""
+def start(monkeypatch):
+    """Return a function that gives a node three GPUs, and returns the devices that it chooses and its warnings."""
     cards = [Card(f"cuda:{n}", "card", 24 << 30, free << 30, "bfloat16") for n, free in enumerate((24, 24, 8))]
     monkeypatch.setattr(local_ranks, "survey_devices", lambda: Survey(gpus=tuple(cards)))
     monkeypatch.setattr(local_ranks, "_may_have_several_gpus", lambda: True)
@@ -180,20 +188,10 @@ def start(monkeypatch, capsys):
     def run(manifest, torch="2.13.0", **options):
         monkeypatch.setattr(local_ranks, "os", SimpleNamespace(environ={}))
         monkeypatch.setattr(local_ranks.importlib.metadata, "version", lambda name: torch)
-        used = []
-
-        async def take_part(options, echo, train, check):
-            await train(
-                SimpleNamespace(manifest=manifest, event=lambda kind, **more: echo({"event": kind, **more})), ""
-            )
-
-        async def train(session, name, *, options, world, **others):
-            used.extend([options.device] if world is None else world.devices)
-
-        monkeypatch.setattr(daemon, "take_part", take_part)
-        monkeypatch.setattr(daemon, "_train", train)
-        asyncio.run(daemon.run_node(NodeOptions(str(ADDRESS), log=LogStyle.json, **options)))
-        return used, capsys.readouterr().out
+        said = []
+        session = SimpleNamespace(manifest=manifest, event=lambda kind, message: said.append(message))
+        machine = asyncio.run(Machine.survey(NodeOptions(str(ADDRESS), **options), said.append))
+        return list(machine.choose_devices(session).names), "\n".join(said)
 
     return run
 
