@@ -149,22 +149,11 @@ async def node_session(
         RunOver: The run has ended while the node waited for a seat.
     """
     watch = NodeWatch(options.watch, echo, is_data_shared=options.data is None)
-    opening = SessionOptions(
-        address=options.address,
-        state=options.state,
-        listen=options.listen,
-        announce=options.announce,
+    opening = replace(
+        _session_options(options, watch),
         client_mode=options.client_mode,
-        seed=options.seed,
-        timeout=options.timeout,
-        data=options.data,
-        val_data=options.val_data,
-        echo=watch.on_event,
-        caps=options.caps,
         check=check,
-        name=options.name,
         box_pass=box_pass,
-        upnp=options.upnp,
         check_stranger=partial(check_before_waiting, options),
         awaits_extension=options.finish is Finish.stay,
         why_resting=partial(why_resting, options),
@@ -189,20 +178,9 @@ async def run_observer(
     with closing(ConsoleEcho(options.log, is_verbose=options.is_verbose, is_for_organiser=True)) as echo:
         echo.tell_waits()
         watch = NodeWatch(options.watch, echo, is_data_shared=options.data is None, is_observer=True)
-        opening = SessionOptions(
-            address=options.address,
-            state=options.state,
+        opening = replace(
+            _session_options(options, watch),
             prefix="observer-",
-            listen=options.listen,
-            announce=options.announce,
-            seed=options.seed,
-            timeout=options.timeout,
-            data=options.data,
-            val_data=options.val_data,
-            echo=watch.on_event,
-            caps=options.caps,
-            name=options.name,
-            upnp=options.upnp,
             needs_data=options.every > 0,
             defers_model=True,
             is_observer=True,
@@ -226,6 +204,24 @@ async def run_observer(
                 async with watch.serving(session, options.address, phases=session.phases):
                     await observe(session, options, *jobs)
             return ending().code
+
+
+def _session_options(options: NodeOptions | ObserverOptions, watch: NodeWatch) -> SessionOptions:
+    """Return the options of a session that nodes and observers have in common."""
+    return SessionOptions(
+        address=options.address,
+        state=options.state,
+        name=options.name,
+        listen=options.listen,
+        announce=options.announce,
+        upnp=options.upnp,
+        caps=options.caps,
+        seed=options.seed,
+        timeout=options.timeout,
+        data=options.data,
+        val_data=options.val_data,
+        echo=watch.on_event,
+    )
 
 
 @contextmanager

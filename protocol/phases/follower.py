@@ -269,6 +269,7 @@ class PhaseFollower:
             task.cancel()
             change.cancel()
             await asyncio.gather(task, change, return_exceptions=True)
+            self._task = None  # The traceback of its exception holds the peer, with a copy of the model.
         return result
 
     @contextlib.asynccontextmanager

@@ -2,7 +2,9 @@
 
 import asyncio
 import contextlib
+import gc
 import time
+import weakref
 from types import SimpleNamespace
 
 import pytest
@@ -34,7 +36,7 @@ from atoll.protocol.base.errors import (
 )
 from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.phases.disks import FolderDisks
-from atoll.protocol.phases.follower import PhaseFollower
+from atoll.protocol.phases.follower import PhaseFollower, Superseded
 from atoll.protocol.phases.gossip import PhaseGossip
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.phases import Phase, base_at
@@ -47,6 +49,8 @@ from atoll.protocol.wire.transport import Admission
 
 from .fake_peers import never_rest, opening_peer
 
+COLLECT = gc.collect
+"""The fixture ``live`` replaces it, because it is slow."""
 OWNER = Ed25519Signer.from_seed(bytes(32))
 MODEL = {"width": 16, "heads": 2, "kv_heads": 2, "ffn": 32, "layers": 1, "context": 8}
 OWN_MISTAKES = [ResourceError("memory"), ConfigError("--encode"), DataError("another Python")]
@@ -185,6 +189,31 @@ def test_the_trainer_and_its_optimizer_state_last_as_long_as_they_can(live, firs
         assert await steer("pause") == "end"
         assert await steer("rewind") == "start train"
 
+    live(owner)
+
+
+def test_a_peer_and_its_copy_of_the_model_are_freed_before_the_next_phase_loads(live, first, monkeypatch):
+    models, held = weakref.WeakSet(), []
+
+    async def run_peer(*arguments):
+        model = Trainer([])
+        models.add(model)
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            raise Superseded from None  # Its traceback holds this frame, as it holds a real peer.
+
+    def collect():
+        if models:
+            COLLECT()
+        held.append(len(models))
+
+    async def owner(steer, short, calls):
+        await steer("set", inner=first.inner | {"lr": 0.5})
+        assert held == [0, 0]
+
+    monkeypatch.setattr("atoll.node.runtime.training_node.open_peer", opening_peer(run_peer))
+    monkeypatch.setattr(gc, "collect", collect)
     live(owner)
 
 
