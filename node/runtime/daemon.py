@@ -124,8 +124,8 @@ def _build_node(session: Session, options: NodeOptions, machine: Machine, echo: 
     if session.manifest.has_boxes and len(devices.names) > 1 and options.world.machines == 1:
         return StageBox(session, options, name, devices.names, echo)
     if session.manifest.stage_manifests:
-        return StageNode(session, options, name, devices)
-    return TrainingNode(session, options, name, devices, machine)
+        return StageNode(session, options, name, devices.world)
+    return TrainingNode(session, options, name, devices.world, machine)
 
 
 def display_name(options: NodeOptions, session: Session) -> str:

@@ -109,6 +109,8 @@ class PeerOptions:
     keep_contributions: int = 0
     make_peer: Callable[..., Peer] = Peer
     """Builds the peer from the arguments of :class:`Peer`."""
+    on_peer: Callable[[Peer], None] | None = None
+    """Called with the peer before it starts."""
     on_head: OnHead | None = None
     """Awaited with each new head and its weights."""
     on_finished: Callable[[], None] | None = None
@@ -157,6 +159,8 @@ async def open_peer(
     if options.asks_reachability and session.steering is not None:
         for each in running.peers:
             each.set_reachable(session.steering.is_reachable)
+    if options.on_peer is not None:
+        options.on_peer(peer)
     runner = PeerRunner(running, output.exporter)
     try:
         for duty in DUTIES:
@@ -276,6 +280,7 @@ async def run_peer(
         keep_every=keep_every,
         keep_contributions=keep_contributions,
         make_peer=make_peer,
+        on_peer=on_peer,
         on_head=on_head,
         on_finished=over,
     )
@@ -283,8 +288,6 @@ async def run_peer(
         for work in beside:
             stack.callback(work.close)  # It may never start.
         async with open_peer(session, island, options, others) as runner:
-            if on_peer is not None:
-                on_peer(runner.peer)
             for work in beside:
                 runner.depend_on(work)
             if await runner.run() and afterwards is not None:

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import gc
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -14,6 +14,7 @@ from typing import Any
 
 from atoll.node.islands.encoding.device_encoder import coding_of
 from atoll.node.islands.process_island import TrainerProcess
+from atoll.node.islands.ranks.world import World
 from atoll.node.islands.trainer.channel import Coding
 from atoll.node.models.config import DataConfig
 from atoll.node.training.options import DeviceOptions, had_gpu, remember_device
@@ -53,7 +54,7 @@ class TrainingNode(Participant):
         session: The session of the whole run.
         options: The node's options.
         name: Its display name.
-        devices: Its devices. By default, it has only that of the options.
+        world: The node's ranks, if there are several.
         machine: Checks the machine for each phase of a whole model. Its first check may choose other devices.
     """
 
@@ -62,14 +63,16 @@ class TrainingNode(Participant):
         session: Session,
         options: NodeOptions,
         name: str,
-        devices: Devices | None = None,
+        world: World | None = None,
         machine: Machine | None = None,
     ) -> None:
         self._session = session
         self._options = options
         self._name = name
-        self._devices = devices or Devices((options.device,))
+        self._devices = Devices((options.device,) if world is None else tuple(world.devices), world)
         self._machine = machine
+        self._open_peer: Callable[..., contextlib.AbstractAsyncContextManager[Any]] = open_peer
+        self._saving_every: Callable[[int], float] = saving_every
         self._network = StageNetwork(session.transport)
         self._keeper = TrainerKeeper(session.folder)
         self._data = DataKeeper()
@@ -173,10 +176,10 @@ class TrainingNode(Participant):
         self, index: int, loading: contextlib.AbstractAsyncContextManager[Any], options: NodeOptions
     ) -> Situation:
         """Load a chain inside the context ``loading``, and run its peer until it stops. Raises :class:`Obstacle`."""
-        peer: Peer | None = None
+        hand_in = _HandIn(self.rest, self._keeper, options.finish)
 
         def is_working() -> bool:
-            return not self.rest.state and not (peer is not None and peer.finished)
+            return not self.rest.state and not (hand_in.peer is not None and hand_in.peer.finished)
 
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(asyncio.create_task(stay_awake_while(is_working, self._sleep_lock)).cancel)
@@ -193,21 +196,17 @@ class TrainingNode(Participant):
             stack.push_async_exit(self._after_interruption)
             self._note_start(chain, trainer)
 
-            async with open_peer(chain, self._island(chain, trainer), self._peer_options(chain, trainer)) as runner:
-                peer = runner.peer
-                # This task ends when the node has a reason to rest and has handed in its work.
-                handing_in = asyncio.create_task(self.rest.attend(peer, self._keeper, options.finish))
-                handing_in.add_done_callback(lambda _: peer.leave_to_rest())
-                stack.callback(handing_in.cancel)
+            stack.callback(hand_in.cancel)
+            peer_options = replace(self._peer_options(chain, trainer), on_peer=hand_in.attend)
+            async with self._open_peer(chain, self._island(chain, trainer), peer_options) as runner:
                 runner.depend_on(trainer.watch())
                 if feed is not None:
                     runner.depend_on(self._data.watch())
                 await runner.run()
 
-            if handing_in.done() and ending().signal is None:
-                handing_in.result()
+            if ending().signal is None and hand_in.is_done():
                 return Situation.RESTING
-            handing_in.cancel()
+            hand_in.cancel()
             await self._close()
             return Situation.FINISHED
 
@@ -353,7 +352,7 @@ class TrainingNode(Participant):
         options = self._options
         keep_every = options.keep_every
         if keep_every is None:
-            keep_every = saving_every(chain.manifest.state.parameters)
+            keep_every = self._saving_every(chain.manifest.state.parameters)
         return PeerOptions(
             name=self._name,
             export=_exports(chain),
@@ -371,6 +370,33 @@ class TrainingNode(Participant):
             trainer.rest()
         else:
             self._keeper.rest()  # It saves the optimizer's state, which an extension needs.
+
+
+class _HandIn:
+    """Has a peer hand in its work and leave its chain, as soon as the node has a reason to rest."""
+
+    def __init__(self, rest: Rest, keeper: TrainerKeeper, finish: Finish) -> None:
+        self._rest = rest
+        self._keeper = keeper
+        self._finish = finish
+        self._task: asyncio.Task[None] | None = None
+        self.peer: Peer | None = None
+
+    def attend(self, peer: Peer) -> None:
+        self.peer = peer
+        self._task = asyncio.create_task(self._rest.attend(peer, self._keeper, self._finish))
+        self._task.add_done_callback(lambda _: peer.leave_to_rest())
+
+    def is_done(self) -> bool:
+        """Return whether the peer was told to leave. If the trainer could not be parked, that error is raised."""
+        if self._task is None or not self._task.done():
+            return False
+        self._task.result()
+        return True
+
+    def cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
 
 
 def _exports(chain: Session) -> Path:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import atoll
+from atoll.node.islands.ranks.world import World
 from atoll.node.islands.stage_process import StageProcess, TrainerLost
 from atoll.node.islands.trainer.restarts import MAX_RESTARTS, Restarts
 from atoll.node.models.config import DataConfig
@@ -22,11 +23,11 @@ from atoll.protocol.pipeline.volunteer import Volunteer
 from atoll.protocol.rules.manifest import Manifest
 
 from ..checks.resources import allowed_chains
-from ..machine import Devices
+from ..life import live
 from ..obstacles import Obstacle
 from ..options import NodeOptions
 from ..participant import Situation
-from ..peer_runner import PeerOptions
+from ..peer_runner import PeerOptions, saving_every
 from ..session import Session
 from ..training_node import TrainingNode
 
@@ -37,11 +38,13 @@ RESTARTS = MAX_RESTARTS
 
 
 class StageNode(TrainingNode):
-    """Takes part in a run with stages. It uses one device, however many it is given.
+    """Takes part in a run with stages. It uses one device, whatever its ``world`` is.
 
     Its first arguments are those of :class:`TrainingNode`.
 
     Args:
+        run_peer: Runs the peer of a stage in place of :func:`..peer_runner.open_peer`.
+        saving_every: Returns the default seconds between two saves of the progress, for a number of parameters.
         box: The box that this node belongs to, if any.
         on_stage: Called with each stage that the node is about to load.
     """
@@ -51,17 +54,26 @@ class StageNode(TrainingNode):
         session: Session,
         options: NodeOptions,
         name: str,
-        devices: Devices | None = None,
+        world: World | None = None,
         *,
+        run_peer: Callable[..., Awaitable[None]] | None = None,
+        saving_every: Callable[[int], float] = saving_every,
         box: Box | None = None,
         on_stage: Callable[[int], None] = lambda stage: None,
     ) -> None:
         self._box = box
         self._on_stage = on_stage
         self._restarts = Restarts()
-        super().__init__(session, options, name, devices)
+        super().__init__(session, options, name, world)
+        self._saving_every = saving_every
+        if run_peer is not None:
+            self._open_peer = lambda *arguments: contextlib.nullcontext(_GivenRunner(run_peer, *arguments))
         if box is not None:
             session.transport.local_peers = box.peers
+
+    async def run(self) -> None:
+        """Train until the run has finished or is stopped, or a signal arrives. Raises AtollError."""
+        await live(self._session, self)
 
     def _check_options(self) -> None:
         session, options = self._session, self._options
@@ -164,3 +176,32 @@ class StageNode(TrainingNode):
     def _peer_options(self, chain: Session, trainer: Any) -> PeerOptions:
         make_peer = partial(StagePeer, volunteer=self._volunteer, box=self._box)
         return replace(super()._peer_options(chain, trainer), make_peer=make_peer, on_finished=None)
+
+
+class _GivenRunner:
+    """Stands in for a :class:`..peer_runner.PeerRunner`, because the released :class:`StageNode` takes a function."""
+
+    def __init__(
+        self, run_peer: Callable[..., Awaitable[None]], chain: Session, island: LaneMember, options: PeerOptions
+    ) -> None:
+        self._run_peer = partial(run_peer, chain, island)
+        self._options = options
+        self._needed: list[Coroutine[Any, Any, None]] = []
+
+    def depend_on(self, work: Coroutine[Any, Any, None]) -> None:
+        self._needed.append(work)
+
+    async def run(self) -> None:
+        options = self._options
+        await self._run_peer(
+            *self._needed,
+            name=options.name,
+            export=options.export,
+            finish=options.finish,
+            reachable=options.is_reachable,
+            ask=options.asks_reachability,
+            keep_every=options.keep_every,
+            keep_contributions=options.keep_contributions,
+            on_peer=options.on_peer,
+            make_peer=options.make_peer,
+        )

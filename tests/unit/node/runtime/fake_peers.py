@@ -18,15 +18,10 @@ def opening_peer(run, signalled=None):
             return True
 
         yield SimpleNamespace(
-            peer=SimpleNamespace(finished=False, leave_to_rest=lambda: None),
+            peer=None,
             depend_on=lambda work: work and work.close(),
             run=run_peers,
             wait=partial(peer_runner._wait, signalled or asyncio.Event()),
         )
 
     return open_peer
-
-
-async def never_rest(*arguments):
-    """Replace ``Rest.attend``, which needs a real peer."""
-    await asyncio.Event().wait()

@@ -17,7 +17,7 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, read_model_table
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.organiser.exports.saved_weights import read_weights
-from atoll.node.runtime import life, observer, peer_runner, training_node
+from atoll.node.runtime import observer, peer_runner, training_node
 from atoll.node.runtime.model_follower import ModelFollower
 from atoll.node.runtime.options import NodeOptions
 from atoll.node.runtime.remote_weights import download_model
@@ -37,7 +37,6 @@ from atoll.protocol.wire.peer_records import Record, bucket_of, dht_key, seal_re
 
 from ....simulated.island import SimulatedIsland
 from ....simulated.lanes import SHAPE
-from .fake_peers import never_rest, opening_peer
 
 ROUNDS = 4
 MODEL = {"width": 16, "layers": 2, "heads": 2, "kv_heads": 2, "ffn": 32, "context": 16}
@@ -394,13 +393,11 @@ def test_a_stage_gets_the_trainer_options_and_starts_again_when_its_trainer_is_l
     async def check(options, manifest, store, log, held):
         checked.append((options.skip_check, store.run_id))
 
-    async def run_peer(chain, island, options):
-        assert options.export == chain.folder / "stage-1" / "checkpoints"
+    async def run_peer(chain, island, watch, *, export, **arguments):
+        assert export == chain.folder / "stage-1" / "checkpoints"
         if len(started) == 1:
             raise TrainerLost("it was killed")
 
-    monkeypatch.setattr(training_node, "open_peer", opening_peer(run_peer))
-    monkeypatch.setattr(training_node.Rest, "attend", never_rest)
     monkeypatch.setattr(stage_node, "StageProcess", Trainer)
     monkeypatch.setattr(training_node, "check_resources", check)
     monkeypatch.setattr(training_node, "prepare", lambda *_, **__: None)
@@ -408,7 +405,7 @@ def test_a_stage_gets_the_trainer_options_and_starts_again_when_its_trainer_is_l
     options = NodeOptions(str(address), run.folder, stage=1, compile=True, device_memory=2**31)
 
     def work(session):
-        return life.live(session, stage_node.StageNode(session, options, "node"))
+        return stage_node.StageNode(session, options, "node", None, run_peer=run_peer).run()
 
     run.network.run(run.follow("node", work), limit=600)
     assert started == [(1, True, 2**31, started[0][3])] * 2

@@ -47,7 +47,7 @@ from atoll.protocol.wire.messages import GENESIS, NO_DIGEST
 from atoll.protocol.wire.transition import seal
 from atoll.protocol.wire.transport import Admission
 
-from .fake_peers import never_rest, opening_peer
+from .fake_peers import opening_peer
 
 COLLECT = gc.collect
 """The fixture ``live`` replaces it, because it is slow."""
@@ -124,7 +124,6 @@ def live(first, tmp_path, monkeypatch):
         await asyncio.Event().wait()
 
     monkeypatch.setattr("atoll.node.runtime.training_node.open_peer", opening_peer(run_peer))
-    monkeypatch.setattr("atoll.node.runtime.rest.Rest.attend", never_rest)
     machine = SimpleNamespace(check=check, choose_devices=lambda session: Devices(("cpu",)))
 
     async def program(transport, owner):
