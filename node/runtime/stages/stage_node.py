@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -23,8 +23,11 @@ from atoll.protocol.pipeline.volunteer import Volunteer
 from atoll.protocol.rules.manifest import Manifest
 
 from ..checks.resources import allowed_chains
+from ..life import live
+from ..obstacles import Obstacle
 from ..options import NodeOptions
-from ..peer_runner import run_peer, saving_every
+from ..participant import Situation
+from ..peer_runner import PeerOptions, saving_every
 from ..session import Session
 from ..training_node import TrainingNode
 
@@ -37,22 +40,40 @@ RESTARTS = MAX_RESTARTS
 class StageNode(TrainingNode):
     """Takes part in a run with stages. It uses one device, whatever its ``world`` is.
 
-    It takes the arguments of :class:`TrainingNode`.
+    Its first arguments are those of :class:`TrainingNode`.
 
     Args:
+        run_peer: Runs the peer of a stage in place of :func:`..peer_runner.open_peer`.
+        saving_every: Returns the default seconds between two saves of the progress, for a number of parameters.
         box: The box that this node belongs to, if any.
         on_stage: Called with each stage that the node is about to load.
     """
 
     def __init__(
-        self, session: Session, options: NodeOptions, name: str, world: World | None, *,
-        run_peer: Callable[..., Awaitable[None]] = run_peer, saving_every: Callable[[int], float] = saving_every,
-        box: Box | None = None, on_stage: Callable[[int], None] = lambda stage: None, **arguments: Any,
-    ) -> None:  # fmt: skip
-        self._box, self._on_stage = box, on_stage
-        super().__init__(session, options, name, world, run_peer=run_peer, saving_every=saving_every, **arguments)
+        self,
+        session: Session,
+        options: NodeOptions,
+        name: str,
+        world: World | None = None,
+        *,
+        run_peer: Callable[..., Awaitable[None]] | None = None,
+        saving_every: Callable[[int], float] = saving_every,
+        box: Box | None = None,
+        on_stage: Callable[[int], None] = lambda stage: None,
+    ) -> None:
+        self._box = box
+        self._on_stage = on_stage
+        self._restarts = Restarts()
+        super().__init__(session, options, name, world)
+        self._saving_every = saving_every
+        if run_peer is not None:
+            self._open_peer = lambda *arguments: contextlib.nullcontext(_GivenRunner(run_peer, *arguments))
         if box is not None:
             session.transport.local_peers = box.peers
+
+    async def run(self) -> None:
+        """Train until the run has finished or is stopped, or a signal arrives. Raises AtollError."""
+        await live(self._session, self)
 
     def _check_options(self) -> None:
         session, options = self._session, self._options
@@ -63,28 +84,49 @@ class StageNode(TrainingNode):
         advice = "start one node for each GPU instead, each with its own --device cuda:N and --state"
         if self._box is None and max(options.world.gpus or 1, options.world.processes) > 1:
             raise UsageError(f"this run has stages, {cause}; {advice}")
-        if self._world is not None:
+        if self._devices.world is not None:
             session.event("warning", message=f"{cause}, so only {options.device} is used; {advice}")
         if options.encode == "device":
             session.event("warning", message="--encode has no effect in a run with stages")
 
-    async def _run_phase(self) -> None:
-        """Train until all stages have finished, the phase ends or a signal arrives. Raises AtollError."""
+    async def attempt(self) -> Situation | Obstacle:
+        """Hold one stage after another, until all have finished or the node has to leave."""
+        try:
+            async with self._attempting():
+                if self.rest.reasons:
+                    return Situation.RESTING
+                stage: int | None = await self._choose_stage()
+                is_restart = False
+                while stage is not None and ending().signal is None:
+                    try:
+                        options = await self._begin_stage(stage, is_restart=is_restart)
+                        if await self._hold(stage, self._volunteer.loading(stage), options) is Situation.RESTING:
+                            return Situation.RESTING
+                    except TrainerLost:  # The same stage starts again, from the last commit.
+                        is_restart = True
+                    else:
+                        is_restart = False
+                        stage = self._volunteer.next_stage
+                return Situation.FINISHED
+        except Obstacle as obstacle:
+            return obstacle.detached()
+
+    async def _choose_stage(self) -> int:
         session, options = self._session, self._options
         self._volunteer = Volunteer(
-            session.phase_transport, session.signer, session.manifest, session.event, name=self._name,
-            version=atoll.__version__, is_reachable=not options.client_mode, pinned=options.stage,
+            session.phase_transport,
+            session.signer,
+            session.manifest,
+            session.event,
+            name=self._name,
+            version=atoll.__version__,
+            is_reachable=not options.client_mode,
+            pinned=options.stage,
             size=len(self._box.peers) if self._box is not None and not self._box.index else 1,
-        )  # fmt: skip
+        )
         session.event("state", state="starting")
         session.event("preparing", task="stage")
-        stage: int | None = await self._volunteer.choose(self._previous_stage())
-        while stage is not None and ending().signal is None:
-            with contextlib.suppress(OSError):  # At worst, the node chooses anew after a restart.
-                replace_file(session.folder / STAGE_FILE, f"{stage}\n".encode())
-            self._on_stage(stage)
-            await self._keep(stage)
-            stage = self._volunteer.next_stage
+        return await self._volunteer.choose(self._previous_stage())
 
     def _previous_stage(self) -> int | None:
         with contextlib.suppress(OSError, ValueError):
@@ -92,23 +134,22 @@ class StageNode(TrainingNode):
             return stage if 0 <= stage < len(self._session.manifest.chains) else None
         return None
 
-    async def _keep(self, stage: int) -> None:
-        """Hold a stage until its peer stops. When its trainer is lost, start again from the last commit."""
-        chains = self._session.manifest.chains
+    async def _begin_stage(self, stage: int, *, is_restart: bool) -> NodeOptions:
+        """Announce the stage that the node is about to load, and return the options with which to load it."""
         options = self._options
-        is_restart = False
-        if self._keeper.trainer is None or stage != self._chain.stage:
-            self._restarts = Restarts()
-        while ending().signal is None:
-            with contextlib.suppress(TrainerLost):
-                if is_restart:
-                    await self._restarts.wait()
-                self._session.event("stage", stage=stage, stages=len(chains), parameters=chains[stage].state.parameters)
-                await self._hold(stage, self._volunteer.loading(stage), options)
-                return
+        if is_restart:
+            await self._restarts.wait()
             # The stage has fitted before. If another program has filled the GPU since, the trainer waits for it.
             options = replace(options, skip_check=True)
-            is_restart = True
+        else:
+            with contextlib.suppress(OSError):  # At worst, the node chooses anew after a restart.
+                replace_file(self._session.folder / STAGE_FILE, f"{stage}\n".encode())
+            self._on_stage(stage)
+            if self._keeper.trainer is None or stage != self._chain.stage:
+                self._restarts = Restarts()
+        chains = self._session.manifest.chains
+        self._session.event("stage", stage=stage, stages=len(chains), parameters=chains[stage].state.parameters)
+        return options
 
     def _layout(self, manifest: Manifest) -> object:
         inner = self._session.inner
@@ -129,6 +170,38 @@ class StageNode(TrainingNode):
         manifest = self._session.manifest.stage_manifests[chain.stage]
         return await stack.enter_async_context(StageProcess(manifest, chain.data, restarts=self._restarts, **settings))
 
-    def _peer_arguments(self, chain: Session, trainer: Any) -> dict[str, Any]:
-        island = LaneMember(chain.transport, self._session.manifest.stage_manifests[chain.stage], trainer)
-        return {"island": island, "make_peer": partial(StagePeer, volunteer=self._volunteer, box=self._box)}
+    def _island(self, chain: Session, trainer: Any) -> LaneMember:
+        return LaneMember(chain.transport, self._session.manifest.stage_manifests[chain.stage], trainer)
+
+    def _peer_options(self, chain: Session, trainer: Any) -> PeerOptions:
+        make_peer = partial(StagePeer, volunteer=self._volunteer, box=self._box)
+        return replace(super()._peer_options(chain, trainer), make_peer=make_peer, on_finished=None)
+
+
+class _GivenRunner:
+    """Stands in for a :class:`..peer_runner.PeerRunner`, because the released :class:`StageNode` takes a function."""
+
+    def __init__(
+        self, run_peer: Callable[..., Awaitable[None]], chain: Session, island: LaneMember, options: PeerOptions
+    ) -> None:
+        self._run_peer = partial(run_peer, chain, island)
+        self._options = options
+        self._needed: list[Coroutine[Any, Any, None]] = []
+
+    def depend_on(self, work: Coroutine[Any, Any, None]) -> None:
+        self._needed.append(work)
+
+    async def run(self) -> None:
+        options = self._options
+        await self._run_peer(
+            *self._needed,
+            name=options.name,
+            export=options.export,
+            finish=options.finish,
+            reachable=options.is_reachable,
+            ask=options.asks_reachability,
+            keep_every=options.keep_every,
+            keep_contributions=options.keep_contributions,
+            on_peer=options.on_peer,
+            make_peer=options.make_peer,
+        )

@@ -18,6 +18,7 @@ from atoll.node.models.config import InnerConfig, read_model_table
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.organiser.exports.saved_weights import read_weights
 from atoll.node.runtime import observer, peer_runner, training_node
+from atoll.node.runtime.model_follower import ModelFollower
 from atoll.node.runtime.options import NodeOptions
 from atoll.node.runtime.remote_weights import download_model
 from atoll.node.runtime.session import MANIFEST_FILE, Session, open_chains
@@ -70,11 +71,17 @@ class Run:
             shutil.copy(self.nodes / MANIFEST_FILE, folder)
             step_time = slowest if chain is self.manifest.chains[-1] else 0.1
             peer = self.peers[chain.index] = Peer(
-                transport=chain_transports(transport, self.manifest)[chain.index], signer=FastSigner(transport.peer_id),
-                manifest=chain, store=self.store(folder, chain), events=lambda *_, **__: None, on_head=on_head,
-                theta0=spec_of(read_model_table(chain.model)).initial, name=folder.name, linger=math.inf,
+                transport=chain_transports(transport, self.manifest)[chain.index],
+                signer=FastSigner(transport.peer_id),
+                manifest=chain,
+                store=self.store(folder, chain),
+                events=lambda *_, **__: None,
+                on_head=on_head,
+                theta0=spec_of(read_model_table(chain.model)).initial,
+                name=folder.name,
+                linger=math.inf,
                 island=SimulatedIsland(chain.state.parameters, step_time=step_time),
-            )  # fmt: skip
+            )
             await peer.run()
 
         for chain in self.manifest.chains:
@@ -93,11 +100,18 @@ class Run:
             with contextlib.closing(self.store(folder, manifest.chains[0])) as store:
                 return await work(
                     Session(
-                        folder, manifest.run_id, manifest, read_model_table(manifest.model), None,
-                        InnerConfig.from_table(manifest.inner), FastSigner(transport.peer_id), transport, store,
+                        folder,
+                        manifest.run_id,
+                        manifest,
+                        read_model_table(manifest.model),
+                        None,
+                        InnerConfig.from_table(manifest.inner),
+                        FastSigner(transport.peer_id),
+                        transport,
+                        store,
                         EventLog(None, echo=self.events.append),
                     )
-                )  # fmt: skip
+                )
 
         return await self.network.host(name).run(program)
 
@@ -125,9 +139,14 @@ class Run:
 @pytest.fixture(scope="module", params=[1, 2], ids=["plain", "stages"])
 def manifest(request, small_corpus):
     return new_manifest(
-        data=small_corpus, model=MODEL, batch=4, rounds=ROUNDS, codec="float32", stages={"count": request.param},
+        data=small_corpus,
+        model=MODEL,
+        batch=4,
+        rounds=ROUNDS,
+        codec="float32",
+        stages={"count": request.param},
         round={"inner_steps": 50, "quorum": 1},
-    )  # fmt: skip
+    )
 
 
 @pytest.fixture
@@ -297,6 +316,25 @@ def test_an_observer_scores_the_whole_model_and_reports_the_slowest_chain(run):
         elif event["event"] == "progress":
             assert event["outer_step"] <= min(step or 0 for step in reached.values())
     assert set(reached.values()) == {ROUNDS}
+
+
+def test_the_released_way_to_observe_runs_its_tasks_and_its_final_work(run):
+    done = []
+
+    async def note(name):
+        done.append(name)
+
+    async def work(session):
+        async with open_chains(session, [], 30.0) as chains:
+            follower = ModelFollower(session, chains, lambda step: step == ROUNDS, lambda whole: note("model"))
+            await follower.observe(peer_runner.run_peer, note("task"), afterwards=lambda wait: note("final work"))
+
+    async def main():
+        run.train()
+        await run.follow("observer", work)
+
+    run.network.run(main(), limit=600)
+    assert done == ["task", "model", "final work"]
 
 
 def test_state_folders_give_the_newest_model(run, capsys):

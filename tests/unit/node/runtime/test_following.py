@@ -2,7 +2,9 @@
 
 import asyncio
 import contextlib
+import gc
 import time
+import weakref
 from types import SimpleNamespace
 
 import pytest
@@ -10,7 +12,9 @@ import pytest
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
+from atoll.node.runtime import life
 from atoll.node.runtime import session as sessions
+from atoll.node.runtime.machine import Devices
 from atoll.node.runtime.obstacles import Obstacle
 from atoll.node.runtime.options import NodeOptions
 from atoll.node.runtime.session import MANIFEST_FILE, Session, Steering, open_store
@@ -32,7 +36,7 @@ from atoll.protocol.base.errors import (
 )
 from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.phases.disks import FolderDisks
-from atoll.protocol.phases.follower import PhaseFollower
+from atoll.protocol.phases.follower import PhaseFollower, Superseded
 from atoll.protocol.phases.gossip import PhaseGossip
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.phases import Phase, base_at
@@ -43,6 +47,10 @@ from atoll.protocol.wire.messages import GENESIS, NO_DIGEST
 from atoll.protocol.wire.transition import seal
 from atoll.protocol.wire.transport import Admission
 
+from .fake_peers import opening_peer
+
+COLLECT = gc.collect
+"""The fixture ``live`` replaces it, because it is slow."""
 OWNER = Ed25519Signer.from_seed(bytes(32))
 MODEL = {"width": 16, "heads": 2, "kv_heads": 2, "ffn": 32, "layers": 1, "context": 8}
 OWN_MISTAKES = [ResourceError("memory"), ConfigError("--encode"), DataError("another Python")]
@@ -109,11 +117,14 @@ def live(first, tmp_path, monkeypatch):
         if short:
             raise short[0]
 
-    async def run_peer(*arguments, **options):
+    async def run_peer(*arguments):
         calls.append("train")
         if faults:
             raise faults.pop()
         await asyncio.Event().wait()
+
+    monkeypatch.setattr("atoll.node.runtime.training_node.open_peer", opening_peer(run_peer))
+    machine = SimpleNamespace(check=check, choose_devices=lambda session: Devices(("cpu",)))
 
     async def program(transport, owner):
         transport.use_threads = lambda count: None
@@ -131,12 +142,21 @@ def live(first, tmp_path, monkeypatch):
         async with contextlib.AsyncExitStack() as stack, PhaseGossip(transport, log, disks) as gossip:
             follower = PhaseFollower(gossip, signer, disks, initial=lambda chain: spec_of(model).initial())
             session = Session(
-                tmp_path, first.run_id, first, model, DataConfig(), InnerConfig(), signer, transport,
-                open_store(stack, tmp_path, first, events), events, steering=Steering(follower, transport, None),
-            )  # fmt: skip
+                tmp_path,
+                first.run_id,
+                first,
+                model,
+                DataConfig(),
+                InnerConfig(),
+                signer,
+                transport,
+                open_store(stack, tmp_path, first, events),
+                events,
+                steering=Steering(follower, transport, None),
+            )
             session.files = SimpleNamespace()
-            node = Node(session, NodeOptions(str(address), device="cpu"), "", None, run_peer=run_peer, check=check)
-            running = asyncio.create_task(node.run())
+            node = Node(session, NodeOptions(str(address), device="cpu"), "", machine=machine)
+            running = asyncio.create_task(life.live(session, node))
             await asyncio.sleep(1)
             try:
                 await owner(steer, short, calls)
@@ -168,6 +188,31 @@ def test_the_trainer_and_its_optimizer_state_last_as_long_as_they_can(live, firs
         assert await steer("pause") == "end"
         assert await steer("rewind") == "start train"
 
+    live(owner)
+
+
+def test_a_peer_and_its_copy_of_the_model_are_freed_before_the_next_phase_loads(live, first, monkeypatch):
+    models, held = weakref.WeakSet(), []
+
+    async def run_peer(*arguments):
+        model = Trainer([])
+        models.add(model)
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            raise Superseded from None  # Its traceback holds this frame, as it holds a real peer.
+
+    def collect():
+        if models:
+            COLLECT()
+        held.append(len(models))
+
+    async def owner(steer, short, calls):
+        await steer("set", inner=first.inner | {"lr": 0.5})
+        assert held == [0, 0]
+
+    monkeypatch.setattr("atoll.node.runtime.training_node.open_peer", opening_peer(run_peer))
+    monkeypatch.setattr(gc, "collect", collect)
     live(owner)
 
 
