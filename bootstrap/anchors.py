@@ -43,9 +43,12 @@ class AnchorKeeper:
         self._believed = transport.now()
         """When a valid record of another peer was last read."""
         self.anchors = Anchors(
-            transport, signer, manifest, adopted=self._adopted,
+            transport,
+            signer,
+            manifest,
+            adopted=self._adopted,
             refused=lambda peer, reason: log.write("refused", reason=reason, fault="hostile", **{"from": peer}),
-        )  # fmt: skip
+        )
         self._restore(self._path, self.anchors.restore)
         self._restore(folder / DELEGATED_FILE, self.anchors.restore_delegated)
 
@@ -68,9 +71,14 @@ class AnchorKeeper:
     def _adopted(self, anchor: Anchor, sealed: bytes) -> None:
         head = anchor.head
         self._log.write(
-            "anchor", number=anchor.number, commit=head.id.hex(), round=head.round, outer_step=head.outer_step,
-            height=head.height, **self._manifest.event_fields,
-        )  # fmt: skip
+            "anchor",
+            number=anchor.number,
+            commit=head.id.hex(),
+            round=head.round,
+            outer_step=head.outer_step,
+            height=head.height,
+            **self._manifest.event_fields,
+        )
         try:
             if sealed:
                 replace_file(self._path, sealed)

@@ -89,9 +89,16 @@ def check_archive(options: ArchiveOptions, manifest: Manifest, signer: Signer) -
 
 
 def open_archive(
-    transport: Transport, signer: Signer, manifest: Manifest, folder: Path, options: ArchiveOptions, *,
-    files: Path | None, events: Events, subfolder: str = "",
-) -> Archive:  # fmt: skip
+    transport: Transport,
+    signer: Signer,
+    manifest: Manifest,
+    folder: Path,
+    options: ArchiveOptions,
+    *,
+    files: Path | None,
+    events: Events,
+    subfolder: str = "",
+) -> Archive:
     """Open the archive in a state folder.
 
     Args:
@@ -108,10 +115,17 @@ def open_archive(
 
     delegation = delegation_in(folder, options, manifest, signer)
     archive = Archive.open(
-        transport, signer, manifest, folder / subfolder, events=events, budget=options.budget,
-        delegation=delegation, anchor_every=options.anchor_every, version=atoll.__version__,
+        transport,
+        signer,
+        manifest,
+        folder / subfolder,
+        events=events,
+        budget=options.budget,
+        delegation=delegation,
+        anchor_every=options.anchor_every,
+        version=atoll.__version__,
         initial=lambda: None if files is None else pinned_initial(manifest, files),
-    )  # fmt: skip
+    )
     keep_manifest(folder, manifest)
     return archive
 

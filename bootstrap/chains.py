@@ -65,9 +65,15 @@ class ChainKeepers:
         share = replace(options, budget=options.budget // len(self._chains))
         for chain, transport in self._chains:
             archive = open_archive(
-                transport, self._signer, chain, self._folder, share, files=files,
-                events=partial(events, **chain.event_fields), subfolder=chain.subfolder,
-            )  # fmt: skip
+                transport,
+                self._signer,
+                chain,
+                self._folder,
+                share,
+                files=files,
+                events=partial(events, **chain.event_fields),
+                subfolder=chain.subfolder,
+            )
             stack.push_async_callback(archive.close)
             self._archives.append(archive)
             await archive.start()

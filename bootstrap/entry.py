@@ -100,9 +100,17 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
 
 
 async def serve(
-    transport: Transport, signer: Signer, phases: PhaseLog, options: BootstrapOptions, *, log: EventLog, watch: Watch,
-    own: OwnAddress, book: PeerBook, first_data: FirstData,
-) -> None:  # fmt: skip
+    transport: Transport,
+    signer: Signer,
+    phases: PhaseLog,
+    options: BootstrapOptions,
+    *,
+    log: EventLog,
+    watch: Watch,
+    own: OwnAddress,
+    book: PeerBook,
+    first_data: FirstData,
+) -> None:
     """Join the run, start :data:`.duties.DUTIES`, and return after a signal. This works on any transport."""
     others = [peer for text in options.peers if (peer := Multiaddr.parse(text).peer) is not None]
     role: Role = "bootstrap" if options.archive is None else "archive"

@@ -195,9 +195,18 @@ class History:
         for commit in new:
             self._db.execute(
                 f"INSERT OR REPLACE INTO {commits} VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
-                (commit.height, commit.id, commit.round, commit.outer_step, commit.tokens, commit.weight, commit.time,
-                 commit.seconds, len(commit.members)),
-            )  # fmt: skip
+                (
+                    commit.height,
+                    commit.id,
+                    commit.round,
+                    commit.outer_step,
+                    commit.tokens,
+                    commit.weight,
+                    commit.time,
+                    commit.seconds,
+                    len(commit.members),
+                ),
+            )
             roster = commit.height, msgspec.msgpack.encode(commit.credits)
             self._db.execute(f"INSERT OR REPLACE INTO {rosters} VALUES (?, ?)", roster)
             self._credit(commit.credits, 1)

@@ -118,10 +118,13 @@ def _wandb_run(settings: Settings, notify: Notify) -> Iterator[Scalars]:
     config = {key: value for key, value in msgspec.structs.asdict(info).items() if key not in _NOT_UPLOADED}
     # The id is fixed, so that a restarted peer continues its run. Nothing about this machine is uploaded.
     run = wandb.init(
-        project=settings.wandb, name=info.name, id=f"{info.run_id[:12]}-{settings.peer[-8:]}", resume="allow",
+        project=settings.wandb,
+        name=info.name,
+        id=f"{info.run_id[:12]}-{settings.peer[-8:]}",
+        resume="allow",
         config=config,
         settings=wandb.Settings(console="off", disable_git=True, x_disable_meta=True, x_disable_stats=True),
-    )  # fmt: skip
+    )
     try:
         # Validation losses arrive late, and the step counter of wandb cannot go back.
         run.define_metric("outer_step")

@@ -128,9 +128,15 @@ async def _page(board: Board, listener: int | None, lock: Callable[[], Lock | No
     from .web import create_app
 
     config = uvicorn.Config(
-        create_app(board, lock), http="h11", ws="none", lifespan="off", log_level="error", access_log=False,
-        server_header=False, limit_concurrency=MAX_CONNECTIONS,
-    )  # fmt: skip
+        create_app(board, lock),
+        http="h11",
+        ws="none",
+        lifespan="off",
+        log_level="error",
+        access_log=False,
+        server_header=False,
+        limit_concurrency=MAX_CONNECTIONS,
+    )
     server = uvicorn.Server(config)
     # uvicorn would replace the handler of SIGTERM, and stop the page while the process lives on.
     server.capture_signals = contextlib.nullcontext  # type: ignore[method-assign,assignment]

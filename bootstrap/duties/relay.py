@@ -105,9 +105,14 @@ class Relay:
     """
 
     def __init__(
-        self, transport: HivemindTransport, admits: Callable[[PeerId], bool], rate: float, events: Events, *,
+        self,
+        transport: HivemindTransport,
+        admits: Callable[[PeerId], bool],
+        rate: float,
+        events: Events,
+        *,
         is_guest: Callable[[PeerId], bool] = lambda peer: False,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.bytes_relayed = 0
         self.circuits = 0
         """The number of open circuits."""

@@ -156,12 +156,19 @@ def join(
         resolved = address_to_join(address, given_state, seconds)
         folder = run_state(resolved, given_state)
         return Open(
-            inventory=tensors.inventory(), address=resolved, state=str(folder.absolute()),
+            inventory=tensors.inventory(),
+            address=resolved,
+            state=str(folder.absolute()),
             name=check_name(name) if name is not None else None,
-            listen=where_to_listen(resolved, _as_list(listen), client), announce=announce_addresses(_as_list(announce)),
-            client=bool(client), seed=seed, timeout=seconds, keep_every=keep_every,
-            device=tensors.device_name, upnp=bool(upnp),
-        )  # fmt: skip
+            listen=where_to_listen(resolved, _as_list(listen), client),
+            announce=announce_addresses(_as_list(announce)),
+            client=bool(client),
+            seed=seed,
+            timeout=seconds,
+            keep_every=keep_every,
+            device=tensors.device_name,
+            upnp=bool(upnp),
+        )
 
     run = Run(tensors, World(distributed), request, LogStyle(log))
     if on_commit is not None:

@@ -273,14 +273,19 @@ def _as_json(survey: Survey, saved: dict[str, Path]) -> dict[str, Any]:
 
     files = [
         {
-            "name": file.name, "split": survey.selection.use_of(file), "format": format_of(file.name),
+            "name": file.name,
+            "split": survey.selection.use_of(file),
+            "format": format_of(file.name),
             "column": file.column or None,
-            "bytes": file.size, "documents": (survey.documents or {}).get(file.name),
-            "broken_rows": survey.broken.get(file.name, 0), "converted_from": file.original and str(file.original),
-            "losses": list(file.losses), "saved_as": str(saved[file.name]) if file.name in saved else None,
+            "bytes": file.size,
+            "documents": (survey.documents or {}).get(file.name),
+            "broken_rows": survey.broken.get(file.name, 0),
+            "converted_from": file.original and str(file.original),
+            "losses": list(file.losses),
+            "saved_as": str(saved[file.name]) if file.name in saved else None,
         }
         for file in survey.selection.files
-    ]  # fmt: skip
+    ]
     return {
         "documents": survey.count("train"),
         "validation_documents": survey.count("validation"),

@@ -53,9 +53,12 @@ def verify(
         if address is not None:
             with temporary_folder("atoll-verify-") as folder:
                 verified = await verifying.verify_address(
-                    address, state or folder, replay=not no_replay, timeout=timeout,
+                    address,
+                    state or folder,
+                    replay=not no_replay,
+                    timeout=timeout,
                     on_progress=on_progress,
-                )  # fmt: skip
+                )
         else:
             warn_unused(ctx, "unless SOURCE is a run address", "state", "timeout")
             verified = await verifying.verify_folder(Path(source), replay=not no_replay, on_progress=on_progress)

@@ -220,9 +220,14 @@ def aa_row(reference: Row) -> Row:
     other = {"again": was.again + 1} if was.real else {"data_seed": was.data_seed + AA_SEED}
     scenario = was.model_copy(update=other)
     return replace(
-        reference, name=f"{reference.name} (A/A)", scenario=scenario, against=reference.name, margin=None, sweep={},
+        reference,
+        name=f"{reference.name} (A/A)",
+        scenario=scenario,
+        against=reference.name,
+        margin=None,
+        sweep={},
         repeats=True,
-    )  # fmt: skip
+    )
 
 
 def baseline_row(reference: Row, rates: tuple[float, ...], tokens: int | None) -> Row:
@@ -256,16 +261,24 @@ def baseline_row(reference: Row, rates: tuple[float, ...], tokens: int | None) -
     most = reference.manifest.round.inner_steps
     rules = _PLAIN_ROUNDS | {"inner_steps": next(each for each in range(most, 0, -1) if steps % each == 0)}
     return replace(
-        row, manifest=changed(row.manifest, {"round": rules}), tokens=steps * was.peers * _step_tokens(row.manifest),
-    )  # fmt: skip
+        row,
+        manifest=changed(row.manifest, {"round": rules}),
+        tokens=steps * was.peers * _step_tokens(row.manifest),
+    )
 
 
 def _as_baseline(reference: Row, scenario: Scenario, rates: tuple[float, ...]) -> Row:
     return replace(
-        reference, name=BASELINE, scenario=scenario, against=reference.name, margin=None, chosen={}, measure=None,
+        reference,
+        name=BASELINE,
+        scenario=scenario,
+        against=reference.name,
+        margin=None,
+        chosen={},
+        measure=None,
         manifest=reference.manifest.replace(outer={"period": 1}),  # It may have fewer rounds than the period.
         sweep={"scenario.rate": rates} if len(rates) > 1 else {},
-    )  # fmt: skip
+    )
 
 
 def _divided_baseline(reference: Row, rates: tuple[float, ...], tokens: int | None) -> Row:

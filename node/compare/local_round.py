@@ -66,11 +66,20 @@ def average(
 
     async def reduce() -> None:
         await _LocalReducer(
-            cast(Transport, _NoNetwork()), wire, replica.codec, members, outsider, Partition(outsider, 0, wire.count),
-            merging=replica.manifest.merging.of(fragment), silence=1.0, cutoff=1.0,
-            sink=lambda index, chunk, digest: chunks.append(chunk), refused=lambda member, reason, fault: None,
-            floor=lambda: 0.0, silent=lambda member: 0.0,
-        ).reduce(contributions)  # fmt: skip
+            cast(Transport, _NoNetwork()),
+            wire,
+            replica.codec,
+            members,
+            outsider,
+            Partition(outsider, 0, wire.count),
+            merging=replica.manifest.merging.of(fragment),
+            silence=1.0,
+            cutoff=1.0,
+            sink=lambda index, chunk, digest: chunks.append(chunk),
+            refused=lambda member, reason, fault: None,
+            floor=lambda: 0.0,
+            silent=lambda member: 0.0,
+        ).reduce(contributions)
 
     # The caller's thread may already run an event loop, as it does in a notebook.
     with ThreadPoolExecutor(1) as pool:
@@ -94,10 +103,20 @@ def commit_body(replica: Replica, fragment: int, step: int, members: list[Member
     roster = Roster(NO_DIGEST, head.round + 1, fragment, head, members[0].peer, bytes(16), members, [], False, limit)
     everyone = bitmap(range(len(members)), len(members))
     body = Body(
-        run=NO_DIGEST, round=roster.round, fragment=fragment, height=head.height + 1,
-        outer_step=(step - 1) * replica.layout.fragments + fragment + 1, parent=head.id, state=NO_DIGEST, seal=roster,
-        chunks=[ChunkEntry(hash_chunk(chunk), everyone) for chunk in chunks], leases=[], cursor=0, tokens=0, weight=0,
-    )  # fmt: skip
+        run=NO_DIGEST,
+        round=roster.round,
+        fragment=fragment,
+        height=head.height + 1,
+        outer_step=(step - 1) * replica.layout.fragments + fragment + 1,
+        parent=head.id,
+        state=NO_DIGEST,
+        seal=roster,
+        chunks=[ChunkEntry(hash_chunk(chunk), everyone) for chunk in chunks],
+        leases=[],
+        cursor=0,
+        tokens=0,
+        weight=0,
+    )
     merging, clipped = replica.manifest.merging.of(fragment), b""
     if merging.robust:
         averages = [unpack(chunk, merging.pieces(index), True) for index, chunk in enumerate(chunks)]

@@ -284,9 +284,15 @@ class Simulation(Scheduler[_Peer]):
                 self._apply_as_if_averaged(peer, body, chunks)
                 continue
             peer.replica.apply(
-                body, NO_DIGEST, chunks, me=me, frozen=peer.frozen if entered else None, local=peer.theta,
-                rule=self.overlap, checked=checked,
-            )  # fmt: skip
+                body,
+                NO_DIGEST,
+                chunks,
+                me=me,
+                frozen=peer.frozen if entered else None,
+                local=peer.theta,
+                rule=self.overlap,
+                checked=checked,
+            )
             if number in residuals and peer.residual is not None:
                 peer.residual[:] = residuals[number]
         self._update_rank()

@@ -57,14 +57,15 @@ def unforeseen(manifest: Manifest, scenario: Scenario) -> str:
     if scenario.method == "data-parallel":
         return "data-parallel training can only be compared at equal tokens or steps"
     codec = manifest.codec.name
-    if scenario.rank or manifest.codec.window or not (get_codec(codec).fixed and averages_codec(codec).fixed):
-        what = (
-            "scenario.rank" if scenario.rank
-            else "manifest.codec.window" if manifest.codec.window
-            else f'manifest.codec.name = "{codec}"'
-        )  # fmt: skip
-        return f"with {what} the length of a message depends on its values"
-    return ""
+    if scenario.rank:
+        setting = "scenario.rank"
+    elif manifest.codec.window:
+        setting = "manifest.codec.window"
+    elif not (get_codec(codec).fixed and averages_codec(codec).fixed):
+        setting = f'manifest.codec.name = "{codec}"'
+    else:
+        return ""
+    return f"with {setting} the length of a message depends on its values"
 
 
 def draws(scenario: Scenario, seed: int) -> int:

@@ -166,9 +166,14 @@ class LoopIsland(Island):
         if self._tokens_per_sample:
             fields["tokens_per_sample"] = self._tokens_per_sample
         return Progress(
-            self._steps + steps, self._tokens + tokens, self._units + used, self._leased - used,
-            min(totals.step_time, LONGEST_STEP), totals.loss if np.isfinite(totals.loss) else None, fields,
-        )  # fmt: skip
+            self._steps + steps,
+            self._tokens + tokens,
+            self._units + used,
+            self._leased - used,
+            min(totals.step_time, LONGEST_STEP),
+            totals.loss if np.isfinite(totals.loss) else None,
+            fields,
+        )
 
     def set_batch(self, batch: float) -> None:
         self._advised = round(batch)
@@ -229,9 +234,15 @@ class LoopIsland(Island):
             return replace(before, stopped=time.monotonic() - began)
 
     async def resume(
-        self, *, reload: bool, spent: float, outer_step: int, of: Snapshot | None = None, ahead: int | None = None,
+        self,
+        *,
+        reload: bool,
+        spent: float,
+        outer_step: int,
+        of: Snapshot | None = None,
+        ahead: int | None = None,
         until: int | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         async with self._lock:
             self._continue(reload, spent, outer_step, of, ahead, until)
 
@@ -461,11 +472,19 @@ class LoopIsland(Island):
         if load:
             await asyncio.to_thread(self._share, self._global if self._is_finished else self.local)
         reply = Proceed(
-            load=load, steps=max(self._allowance(), 1) if self._is_training and not self._is_finished else 1,
-            outer_step=self._head_step, finished=self._is_finished, generation=self._generation, peers=self._peers,
-            rejected=self._has_rejected, phase=self._phase, is_rewound=self._is_rewound, warnings=tuple(self._warnings),
-            manifest=self._manifest.to_toml() if self._phase != self._seen_phase else None, batch=self._advised,
-        )  # fmt: skip
+            load=load,
+            steps=max(self._allowance(), 1) if self._is_training and not self._is_finished else 1,
+            outer_step=self._head_step,
+            finished=self._is_finished,
+            generation=self._generation,
+            peers=self._peers,
+            rejected=self._has_rejected,
+            phase=self._phase,
+            is_rewound=self._is_rewound,
+            warnings=tuple(self._warnings),
+            manifest=self._manifest.to_toml() if self._phase != self._seen_phase else None,
+            batch=self._advised,
+        )
         self._warnings.clear()
         self._is_stale = self._is_asked = self._has_rejected = self._is_rewound = False
         self._advances = 0

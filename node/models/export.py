@@ -61,9 +61,14 @@ class Metadata:
     def at(cls, manifest: Manifest, position: Position, digest: str) -> Metadata:
         """Return the metadata of a run's state at ``position``, whose hex digest is ``digest``."""
         return cls(
-            run=manifest.run_id.hex(), name=manifest.name, model=read_model_table(manifest.model).to_table(),
-            round=position.head.round, outer_step=position.head.outer_step, tokens=position.tokens, digest=digest,
-        )  # fmt: skip
+            run=manifest.run_id.hex(),
+            name=manifest.name,
+            model=read_model_table(manifest.model).to_table(),
+            round=position.head.round,
+            outer_step=position.head.outer_step,
+            tokens=position.tokens,
+            digest=digest,
+        )
 
 
 @dataclass(frozen=True)

@@ -170,9 +170,15 @@ async def _anchor_chains(
 
 
 async def find(
-    transport: Transport, manifest: Manifest, signer: Signer, snapshot: Snapshot, commit: str | None,
-    timeout: float, *, outer_step: int | None = None,
-) -> Found:  # fmt: skip
+    transport: Transport,
+    manifest: Manifest,
+    signer: Signer,
+    snapshot: Snapshot,
+    commit: str | None,
+    timeout: float,
+    *,
+    outer_step: int | None = None,
+) -> Found:
     """Find the commit whose id begins with ``commit``, or else the most common head, in a verified commit log.
 
     If the run admits only listed peers, this process may get none of their logs, and then their signed records are
@@ -226,9 +232,15 @@ def _find_in_records(records: list[Record], commit: str | None, outer_step: int 
 
 
 async def _find_in_logs(
-    transport: Transport, manifest: Manifest, signer: Signer, records: list[Record], servers: Set[str],
-    commit: str | None, timeout: float, outer_step: int | None,
-) -> Found:  # fmt: skip
+    transport: Transport,
+    manifest: Manifest,
+    signer: Signer,
+    records: list[Record],
+    servers: Set[str],
+    commit: str | None,
+    timeout: float,
+    outer_step: int | None,
+) -> Found:
     """Find a commit in the verified log of one of the peers that have these records."""
     from atoll.protocol.sync.fetcher import Fetcher
     from atoll.protocol.sync.server import GetHeads, Heads, ask
@@ -371,11 +383,15 @@ def delegate_anchoring(text: str, key: Path, days: float, to: str | None, *, pau
         raise UsageError(f"{key} is the archive's own key; give the key with which the manifest was signed")
     delegation = Delegation(address.run_id, peers[0], now, now + round(days * 86400))
     return {
-        "delegation": grant_to_text(grant(delegation, owner, pausing=pausing)), "run_id": address.run_id.hex(),
-        "owner": owner.peer_id, "pause_on_divergence": pausing,
-        "delegate": delegation.delegate, "issued": now, "expires": delegation.expires,
+        "delegation": grant_to_text(grant(delegation, owner, pausing=pausing)),
+        "run_id": address.run_id.hex(),
+        "owner": owner.peer_id,
+        "pause_on_divergence": pausing,
+        "delegate": delegation.delegate,
+        "issued": now,
+        "expires": delegation.expires,
         "until": time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(delegation.expires)),
-    }  # fmt: skip
+    }
 
 
 def save_delegation(path: Path, text: str) -> None:

@@ -204,13 +204,17 @@ class TicketOffice:
         ticket, issue = page.ticket, page.issue
         state = "revoked" if ticket is None else ticket_state(self.admission, ticket)
         return {
-            "id": ticket_id, "label": issue.label if issue else "", "state": state,
-            "uses": ticket.uses if ticket else None, "used": len(page.badges),
+            "id": ticket_id,
+            "label": issue.label if issue else "",
+            "state": state,
+            "uses": ticket.uses if ticket else None,
+            "used": len(page.badges),
             "speed": ticket.speed if ticket else None,
             "peers": [badge.claim.peer for badge in page.badges],
             "names": [self.names.get(badge.claim.peer, "") for badge in page.badges],
-            "issued": issue.issued if issue else None, "expires": ticket.expires if ticket else None,
-        }  # fmt: skip
+            "issued": issue.issued if issue else None,
+            "expires": ticket.expires if ticket else None,
+        }
 
 
 @contextlib.asynccontextmanager

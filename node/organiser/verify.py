@@ -139,12 +139,19 @@ class VerifiedStages:
     def to_json(self) -> dict[str, Any]:
         manifest, stages = self.manifest, [stage.to_json() for stage in self.stages]
         return {
-            "run_id": manifest.first.run_id.hex(), "name": manifest.name, "owner": manifest.owner,
-            "ok": all(stage["ok"] for stage in stages), "complete": all(stage["complete"] for stage in stages),
-            "outer_step": self.outer_step, "digest": self.digest, "tokens": stages[0]["tokens"], "stages": stages,
+            "run_id": manifest.first.run_id.hex(),
+            "name": manifest.name,
+            "owner": manifest.owner,
+            "ok": all(stage["ok"] for stage in stages),
+            "complete": all(stage["complete"] for stage in stages),
+            "outer_step": self.outer_step,
+            "digest": self.digest,
+            "tokens": stages[0]["tokens"],
+            "stages": stages,
             "liars": [row for stage in self.stages for row in stage.liars],
-            "suspects": [row for stage in stages for row in stage["suspects"]], "audits": stages[0]["audits"],
-        } | _credit_fields(self.credits, self.stages[0].audits)  # fmt: skip
+            "suspects": [row for stage in stages for row in stage["suspects"]],
+            "audits": stages[0]["audits"],
+        } | _credit_fields(self.credits, self.stages[0].audits)
 
 
 class _CreditRow(NamedTuple):

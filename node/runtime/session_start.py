@@ -180,11 +180,20 @@ class _Start:
         moves = recall(address, [folder, folder.parent] if options.box_pass else [folder])
         often, known = PeerBook(folder).seeds()
         transport = await HivemindTransport.create(
-            identity_path=folder / IDENTITY_FILE, run_id=address.run_id, listen=list(options.listen),
-            announce=list(options.announce) or None, seeds=[*address.peers, *often], known=known, validator=gate,
-            client_mode=options.client_mode, seed=options.seed, threads=2, require_seed=False, caps=options.caps,
+            identity_path=folder / IDENTITY_FILE,
+            run_id=address.run_id,
+            listen=list(options.listen),
+            announce=list(options.announce) or None,
+            seeds=[*address.peers, *often],
+            known=known,
+            validator=gate,
+            client_mode=options.client_mode,
+            seed=options.seed,
+            threads=2,
+            require_seed=False,
+            caps=options.caps,
             reserves_relays=not options.announce,
-        )  # fmt: skip
+        )
         stack.push_async_callback(transport.close)
         if options.upnp:  # The reachability check then finds the open port and the outside address.
             forwarding = Forwarding(peer_ports(transport.bound(), options.announce), transport.peer_id)
@@ -247,9 +256,21 @@ class _Start:
         await files.start()
         model, inner = read_model_table(first.model), InnerConfig.from_table(manifest.inner)
         session = Session(
-            folder, first.run_id, manifest, model, data, inner, self.signer, transport, store, log, files,
-            role=options.role, run=run, follows_page=self.follows_page,
-        )  # fmt: skip
+            folder,
+            first.run_id,
+            manifest,
+            model,
+            data,
+            inner,
+            self.signer,
+            transport,
+            store,
+            log,
+            files,
+            role=options.role,
+            run=run,
+            follows_page=self.follows_page,
+        )
         if first.access.steerable:
             session.steering = self._steering(transport, run)
         if manifest.stage_manifests:  # A peer may need only a part of the model, which open_chain fetches.
@@ -264,10 +285,14 @@ class _Start:
         options = self.options
         assert run.disks is not None
         follower = PhaseFollower(
-            run.gossip, self.signer, run.disks, initial=lambda chain: spec_of(read_model_table(chain.model)).initial(),
-            name=public_name(self.signer.peer_id) if options.name is None else options.name, version=atoll.__version__,
+            run.gossip,
+            self.signer,
+            run.disks,
+            initial=lambda chain: spec_of(read_model_table(chain.model)).initial(),
+            name=public_name(self.signer.peer_id) if options.name is None else options.name,
+            version=atoll.__version__,
             is_observer=options.is_observer,
-        )  # fmt: skip
+        )
         return Steering(follower, transport, self._data_of if options.needs_data else None)
 
 

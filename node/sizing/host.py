@@ -266,9 +266,13 @@ def within_limit(shape: ModelShape, settings: HostSettings) -> HostSettings:
 
 
 def choose_offload(
-    shape: ModelShape, settings: HostSettings, available: float, training: Settings | None = None, *,
+    shape: ModelShape,
+    settings: HostSettings,
+    available: float,
+    training: Settings | None = None,
+    *,
     is_pretrained: bool = False,
-) -> HostSettings:  # fmt: skip
+) -> HostSettings:
     """Return the settings of ``--offload auto`` on a machine with ``available`` bytes of RAM.
 
     Every round rewrites the vectors on disk, so they go there only if RAM is short. The other arguments are those of

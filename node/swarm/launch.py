@@ -88,8 +88,14 @@ def relayed(child: Child, message: str = "") -> AtollError:
         RuntimeError: The exit code indicates a bug.
     """
     kinds = {
-        2: UsageError, 3: ManifestError, 4: NetworkError, 5: DataError, 6: StateError, 7: ResourceError, 8: VersionError
-    }  # fmt: skip
+        2: UsageError,
+        3: ManifestError,
+        4: NetworkError,
+        5: DataError,
+        6: StateError,
+        7: ResourceError,
+        8: VersionError,
+    }
     code = child.code or 0
     said = message or child.last_words() or f"{child.name} exited without output ({exit_text(code)})"
     kind = kinds.get(code) if 0 < code < 128 else ResourceError

@@ -30,15 +30,17 @@ class Ranks:
         local_size: The number of those ranks.
     """
 
-    def __init__(
-        self, store: Any, rank: int, size: int, device: torch.device, local: int, local_size: int
-    ) -> None:  # fmt: skip
+    def __init__(self, store: Any, rank: int, size: int, device: torch.device, local: int, local_size: int) -> None:
         self.rank, self.size, self.device, self.local, self.local_size = rank, size, device, local, local_size
         is_gpu = device.type == "cuda"
         dist.init_process_group(
-            "nccl" if is_gpu else "gloo", store=store, rank=rank, world_size=size, timeout=FOREVER,
+            "nccl" if is_gpu else "gloo",
+            store=store,
+            rank=rank,
+            world_size=size,
+            timeout=FOREVER,
             device_id=device if is_gpu else None,
-        )  # fmt: skip
+        )
         self._host = dist.new_group(backend="gloo", timeout=FOREVER) if is_gpu else None
         self.mesh = init_device_mesh(device.type, (size,))
 

@@ -260,7 +260,7 @@ class Learner(DeviceModel):
 
     def step(
         self, units: NDArray[np.int64], outer_step: int, steps: int, between: Callable[[], None] | None = None
-    ) -> float:  # fmt: skip
+    ) -> float:
         """Run one inner step and return its loss.
 
         If the device runs out of memory, the step starts again with more frugal settings. If float16 overflows, it

@@ -173,10 +173,21 @@ class AdamW:
         gradients = [p.grad for p in self.parameters if p.grad is not None]
         assert len(gradients) == len(self.parameters)
         adamw(
-            self.parameters, gradients, self.averages, self.squares, [], self.steps,
-            fused=True, amsgrad=False, beta1=self.config.beta1, beta2=self.config.beta2, lr=lr,
-            weight_decay=self.weight_decay, eps=1e-8, maximize=False,
-        )  # fmt: skip
+            self.parameters,
+            gradients,
+            self.averages,
+            self.squares,
+            [],
+            self.steps,
+            fused=True,
+            amsgrad=False,
+            beta1=self.config.beta1,
+            beta2=self.config.beta2,
+            lr=lr,
+            weight_decay=self.weight_decay,
+            eps=1e-8,
+            maximize=False,
+        )
 
     def configure(self, config: InnerConfig) -> None:
         self.config, self.weight_decay = config, config.weight_decay

@@ -173,10 +173,16 @@ class ShardedLearner(Learner):
         self._parameters = spec_of(model).parameters
         self._fallbacks = fallbacks or Fallbacks()
         super().__init__(
-            model, inner, inner_steps, rounds, cast(Samples, _SharedSamples(text, ranks)),
-            np.zeros(0, np.float32) if host is None else host, device=ranks.device,
-            fit=self._common(fit, self._fallbacks, ModelShape.from_spec(spec_of(model))), **more,
-        )  # fmt: skip
+            model,
+            inner,
+            inner_steps,
+            rounds,
+            cast(Samples, _SharedSamples(text, ranks)),
+            np.zeros(0, np.float32) if host is None else host,
+            device=ranks.device,
+            fit=self._common(fit, self._fallbacks, ModelShape.from_spec(spec_of(model))),
+            **more,
+        )
 
     def _common(self, own: Fit, fallbacks: Fallbacks, shape: ModelShape) -> Fit:
         """Return the settings of the weakest device."""
@@ -318,7 +324,7 @@ class ShardedLearner(Learner):
 
     def step(
         self, units: NDArray[np.int64], outer_step: int, steps: int, between: Callable[[], None] | None = None
-    ) -> float:  # fmt: skip
+    ) -> float:
         def pause() -> None:
             assert between is not None
             try:

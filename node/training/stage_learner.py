@@ -79,11 +79,22 @@ class StageLearner(DeviceModel):
     """
 
     def __init__(
-        self, spec: StagedSpec, inner: InnerConfig, shape: StepShape, wire: Wire, host: NDArray[np.float32], *,
-        device: torch.device, progress: Callable[[int, int], float], samples: Samples | None = None,
-        recompute: bool = False, options: DeviceOptions | None = None, fit: Fit | None = None,
-        on_notice: Callable[[str], None] = lambda _: None, on_compile: Callable[[], None] = lambda: None,
-    ) -> None:  # fmt: skip
+        self,
+        spec: StagedSpec,
+        inner: InnerConfig,
+        shape: StepShape,
+        wire: Wire,
+        host: NDArray[np.float32],
+        *,
+        device: torch.device,
+        progress: Callable[[int, int], float],
+        samples: Samples | None = None,
+        recompute: bool = False,
+        options: DeviceOptions | None = None,
+        fit: Fit | None = None,
+        on_notice: Callable[[str], None] = lambda _: None,
+        on_compile: Callable[[], None] = lambda: None,
+    ) -> None:
         options = options or DeviceOptions()
         with_fixed_batch = msgspec.structs.replace(options, is_batch_variable=False)
         fit = fit or fit_with_options(spec, inner, device, with_fixed_batch, shape.micro_batch, in_flight=shape.count)

@@ -274,9 +274,19 @@ class Timetable:
 
 class Watch:
     def running(
-        self: Any, transport: Any, signer: Any, manifest: Any, folder: Any, log: Any, address: str, *,
-        feed: Any = None, is_data_shared: bool = False, own_address: Any = None, **more: Any,
-    ) -> Any:  # fmt: skip
+        self: Any,
+        transport: Any,
+        signer: Any,
+        manifest: Any,
+        folder: Any,
+        log: Any,
+        address: str,
+        *,
+        feed: Any = None,
+        is_data_shared: bool = False,
+        own_address: Any = None,
+        **more: Any,
+    ) -> Any:
         from .monitoring.sources import Sources
         from .protocol.wire.address import RunAddress
 
@@ -289,18 +299,44 @@ class Watch:
 
 
 def open_session(
-    *, address: str, state: Any, prefix: str, listen: Any, announce: Any, client_mode: bool, seed: Any, timeout: float,
-    data: Any, echo: Any, needs_data: bool = True, val_data: Any = None, check: Any = None, role: Any = "member",
-    caps: Any = None, **more: Any,
-) -> Any:  # fmt: skip
+    *,
+    address: str,
+    state: Any,
+    prefix: str,
+    listen: Any,
+    announce: Any,
+    client_mode: bool,
+    seed: Any,
+    timeout: float,
+    data: Any,
+    echo: Any,
+    needs_data: bool = True,
+    val_data: Any = None,
+    check: Any = None,
+    role: Any = "member",
+    caps: Any = None,
+    **more: Any,
+) -> Any:
     """The released form of ``start_session``, which takes its options as keywords."""
     from .node.runtime.session_start import SessionOptions, start_session
 
     if caps is not None:
         more["caps"] = caps
     options = SessionOptions(
-        address=address, state=state, prefix=prefix, listen=listen, announce=announce, client_mode=client_mode,
-        seed=seed, timeout=timeout, data=data, echo=echo, needs_data=needs_data, val_data=val_data, check=check,
-        role=role, **more,
-    )  # fmt: skip
+        address=address,
+        state=state,
+        prefix=prefix,
+        listen=listen,
+        announce=announce,
+        client_mode=client_mode,
+        seed=seed,
+        timeout=timeout,
+        data=data,
+        echo=echo,
+        needs_data=needs_data,
+        val_data=val_data,
+        check=check,
+        role=role,
+        **more,
+    )
     return start_session(options)

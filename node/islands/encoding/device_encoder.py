@@ -174,9 +174,15 @@ class TrainerEncoder(protocol.Encoder):
         self._trainer._supervisor.send(Hold([one.freeze for one in wanted if one.life == life]))
 
     async def commit(
-        self, outcome: protocol.Outcome, params: Floats, *, spent: float, of: Snapshot | None, outer_step: int,
+        self,
+        outcome: protocol.Outcome,
+        params: Floats,
+        *,
+        spent: float,
+        of: Snapshot | None,
+        outer_step: int,
         ahead: int | None,
-    ) -> tuple[Snapshot, bool]:  # fmt: skip
+    ) -> tuple[Snapshot, bool]:
         trainer, source = self._trainer, outcome.source
         # Write the new global weights first, so that a restarted child starts from them.
         await self._write(params, self._layout.fragment(outcome.fragment).stretches())
@@ -186,10 +192,21 @@ class TrainerEncoder(protocol.Encoder):
         trainer._orders.limit(until, trainer._tally.read().steps)
         trainer._orders.is_training = True
         message = ApplyCommit(
-            order.number, outcome.fragment, list(outcome.mine), list(outcome.others),
-            source.freeze if source is not None else None, outcome.lost, outcome.dropped, outcome.rule.merge.value,
-            outcome.rule.alpha, outcome.commit_id.hex(), spent, order.of, outer_step, until,
-        )  # fmt: skip
+            order.number,
+            outcome.fragment,
+            list(outcome.mine),
+            list(outcome.others),
+            source.freeze if source is not None else None,
+            outcome.lost,
+            outcome.dropped,
+            outcome.rule.merge.value,
+            outcome.rule.alpha,
+            outcome.commit_id.hex(),
+            spent,
+            order.of,
+            outer_step,
+            until,
+        )
         try:
             answer = await trainer._supervisor.ask(
                 message, self._layout.fragment(outcome.fragment).parameters / SLOWEST

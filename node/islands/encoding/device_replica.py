@@ -200,9 +200,18 @@ class DeviceReplica:
 
     @torch.no_grad()
     def commit(
-        self, fragment: int, mine: Sequence[int], others: Sequence[int], new: Tensor, *, source: int | None,
-        rule: Overlap, lost: bool, dropped: bool, head: str,
-    ) -> bool:  # fmt: skip
+        self,
+        fragment: int,
+        mine: Sequence[int],
+        others: Sequence[int],
+        new: Tensor,
+        *,
+        source: int | None,
+        rule: Overlap,
+        lost: bool,
+        dropped: bool,
+        head: str,
+    ) -> bool:
         """Apply a commit to one fragment.
 
         :class:`atoll.protocol.averaging.device_encoder.Outcome` describes ``lost``, ``dropped`` and a missing source.

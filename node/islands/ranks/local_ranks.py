@@ -79,9 +79,13 @@ async def offered_devices(device: str, options: WorldOptions) -> tuple[list[str]
 
 
 def sharding_devices(
-    offered: list[str], device: str, options: WorldOptions, *, is_single: bool = False,
+    offered: list[str],
+    device: str,
+    options: WorldOptions,
+    *,
+    is_single: bool = False,
     on_warning: Callable[[str], None] = lambda _: None,
-) -> list[str]:  # fmt: skip
+) -> list[str]:
     """Return the devices over which a model is sharded. The nodes of a box need none of this, and use all ``offered``.
 
     Args:

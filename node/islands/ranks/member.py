@@ -67,9 +67,14 @@ class Member:
         self._threads = threads
         self._log = log
         self._hello = Hello(
-            run, options.id, versions(), options.machines, options.machine, "cpu" if devices[0] == "cpu" else "cuda",
+            run,
+            options.id,
+            versions(),
+            options.machines,
+            options.machine,
+            "cpu" if devices[0] == "cpu" else "cuda",
             len(devices),
-        )  # fmt: skip
+        )
         self._ranks = LocalRanks()
 
     async def run(self) -> None:
@@ -147,9 +152,10 @@ class Member:
             elif isinstance(message, Start) and message.setup.rank is not None:
                 await self._ranks.stop()
                 rank = msgspec.structs.replace(
-                    message.setup.rank, host=connection.writer.get_extra_info("peername")[0],
+                    message.setup.rank,
+                    host=connection.writer.get_extra_info("peername")[0],
                     interface=interface_of(connection.own_address),
-                )  # fmt: skip
+                )
                 setup = msgspec.structs.replace(message.setup, threads=self._threads)
                 await self._ranks.start(setups_of(setup, rank, self._devices), partial(self._report, connection))
                 last = rank.number + len(self._devices) - 1

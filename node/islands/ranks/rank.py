@@ -45,9 +45,7 @@ def join(rank: Rank, device: torch.device) -> Ranks:
         if rank.interface and (is_local or not os.environ.get(name)):
             os.environ[name] = "=" * name.startswith("NCCL") + rank.interface
     try:
-        store = TCPStore(
-            rank.host, rank.port, rank.size, rank.number == 0, FOREVER, master_listen_fd=rank.listener
-        )  # fmt: skip
+        store = TCPStore(rank.host, rank.port, rank.size, rank.number == 0, FOREVER, master_listen_fd=rank.listener)
         return Ranks(store, rank.number, rank.size, device, rank.local, rank.local_size)
     except RuntimeError as error:
         time.sleep(GRACE)
@@ -78,10 +76,22 @@ def sharded_learner(
     ranks = join(rank, device)
     fit, _ = fit_trainer(setup, spec_of(model), device, has_trained=rank.has_trained, shards=rank.size)
     return ShardedLearner(
-        ranks, model, inner, setup.inner_steps, setup.rounds, samples, host, fit=fit, fallbacks=rank.fallbacks,
-        host_memory=available(), patience=setup.patience, fragments=setup.fragments, options=setup.options,
-        on_notice=on_notice, on_compile=on_compile,
-    )  # fmt: skip
+        ranks,
+        model,
+        inner,
+        setup.inner_steps,
+        setup.rounds,
+        samples,
+        host,
+        fit=fit,
+        fallbacks=rank.fallbacks,
+        host_memory=available(),
+        patience=setup.patience,
+        fragments=setup.fragments,
+        options=setup.options,
+        on_notice=on_notice,
+        on_compile=on_compile,
+    )
 
 
 def follow(setup: Setup, device: torch.device) -> None:

@@ -98,6 +98,16 @@ def stage_learner(
         fit = replace(fit, settings=replace(fit.settings, checkpointing=True, recompute=fit.settings.in_flight > 1))
     progress = partial(progress_of_run, inner_steps=setup.inner_steps, rounds=setup.rounds, fragments=setup.fragments)
     return StageLearner(
-        spec, InnerConfig.from_table(setup.inner), shape, ActivationCodec(activations), host, device=device,
-        progress=progress, samples=samples, options=setup.options, fit=fit, on_notice=on_notice, on_compile=on_compile,
-    )  # fmt: skip
+        spec,
+        InnerConfig.from_table(setup.inner),
+        shape,
+        ActivationCodec(activations),
+        host,
+        device=device,
+        progress=progress,
+        samples=samples,
+        options=setup.options,
+        fit=fit,
+        on_notice=on_notice,
+        on_compile=on_compile,
+    )

@@ -400,10 +400,16 @@ class Worker(BaseWorker):
         self.hold()
         self.load()
         known = self.replica.commit(
-            message.fragment, message.mine, message.others, torch.from_numpy(self.memory.array), source=message.source,
-            rule=Overlap(Merge(message.merge), alpha=message.alpha), lost=message.lost, dropped=message.dropped,
+            message.fragment,
+            message.mine,
+            message.others,
+            torch.from_numpy(self.memory.array),
+            source=message.source,
+            rule=Overlap(Merge(message.merge), alpha=message.alpha),
+            lost=message.lost,
+            dropped=message.dropped,
             head=message.head,
-        )  # fmt: skip
+        )
         counters = self.memory.read()
         moved = Moved(message.number, counters.steps, counters.tokens, counters.units, 0.0, known)
         counters.spend(message.number, message.spent if known else 1.0, message.of if known else None)

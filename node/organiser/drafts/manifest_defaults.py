@@ -310,9 +310,16 @@ def _layout(table: Mapping[str, object], given: Given, model: ModelSpec, rank: i
     try:
         state = StateSection.model_validate(table)
         return make_layout(
-            model.parameters, state.chunk, state.layers, rules.fragments, rules.packing,
-            state.columns if has_factors else (), rank if has_factors else 0, exact=state.exact, buffers=state.buffers,
-        )  # fmt: skip
+            model.parameters,
+            state.chunk,
+            state.layers,
+            rules.fragments,
+            rules.packing,
+            state.columns if has_factors else (),
+            rank if has_factors else 0,
+            exact=state.exact,
+            buffers=state.buffers,
+        )
     except ValueError:
         return None
 

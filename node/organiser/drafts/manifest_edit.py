@@ -23,9 +23,10 @@ def filled_fields(raw: dict[str, Any], signed: Manifest) -> list[str]:
             found += [f"{key}.{name}" for name in value if name not in had]
             # Signing replaces some given values, such as a rank of 0 or a count written as "1M".
             found += [
-                f"{key}.{name} = {value[name]} (it was {had[name]})" for name in had
+                f"{key}.{name} = {value[name]} (it was {had[name]})"
+                for name in had
                 if had[name] != AUTO and name in value and _listed(value[name]) != had[name]
-            ]  # fmt: skip
+            ]
         elif key not in raw and key not in ("owner", "signature"):
             found.append(key)
     return found

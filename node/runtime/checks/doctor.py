@@ -429,9 +429,15 @@ async def _check_ticket(
         return Finding("admission", "skipped", "this folder has joined before; only its node can check its badge")
     try:
         admission = await open_admission(
-            client.transport, client.signer, manifest, "guest", address.peer_ids, invitation=address.invitation,
-            folder=scratch, timeout=options.timeout,
-        )  # fmt: skip
+            client.transport,
+            client.signer,
+            manifest,
+            "guest",
+            address.peer_ids,
+            invitation=address.invitation,
+            folder=scratch,
+            timeout=options.timeout,
+        )
         assert isinstance(admission, TicketAdmission)
         for peer in address.peer_ids if admission.badge else ():
             with contextlib.suppress(TransportError):
@@ -541,10 +547,12 @@ def reachability_finding(answers: list[Answer], ports: tuple[int, ...]) -> Findi
     if is_reachable:
         return Finding("reachability", "ok", f"other peers can connect to {where}")
     return Finding(
-        "reachability", "warning", f"other peers cannot connect to {where} at {answers[0].seen}",
+        "reachability",
+        "warning",
+        f"other peers cannot connect to {where} at {answers[0].seen}",
         "the node takes part anyway. To share the averaging, add --upnp, or choose a port with --listen 31337, "
         "forward it in the router and open it in the firewall",
-    )  # fmt: skip
+    )
 
 
 def _check_run(manifest: Manifest, options: NodeOptions, report: Report, processes: int) -> list[Finding]:

@@ -105,9 +105,15 @@ class Holdings:
 
 
 async def check_resources(
-    options: NodeOptions, manifest: Manifest, store: Store, log: EventLog, *, processes: int = 1, machines: int = 1,
+    options: NodeOptions,
+    manifest: Manifest,
+    store: Store,
+    log: EventLog,
+    *,
+    processes: int = 1,
+    machines: int = 1,
     held: Holdings | None = None,
-) -> host.HostSettings:  # fmt: skip
+) -> host.HostSettings:
     """Check the machine before a node joins, log the result, and tell the store which vectors go on disk.
 
     ``processes`` and ``machines`` are those of :func:`assess`. ``held`` is updated for the next check.

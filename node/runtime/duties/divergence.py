@@ -34,10 +34,14 @@ async def run(running: Running) -> None:
 def note_progress(running: Running) -> None:
     peer, progress = running.peer, running.peer.progress
     running.divergence.on_progress(
-        peer.transport.now(), outer_step=peer.head.outer_step, loss=progress.loss,
-        work=peer.contributed + progress.tokens, skipped=int(progress.fields.get("skipped", 0)), is_last=peer.finished,
+        peer.transport.now(),
+        outer_step=peer.head.outer_step,
+        loss=progress.loss,
+        work=peer.contributed + progress.tokens,
+        skipped=int(progress.fields.get("skipped", 0)),
+        is_last=peer.finished,
         token_mix=progress.token_mix,
-    )  # fmt: skip
+    )
 
 
 async def divergence_detector(session: Session) -> DivergenceDetector:

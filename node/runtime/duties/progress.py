@@ -149,11 +149,25 @@ class ProgressReporter:
         replica = getattr(peer, "replica", None)  # A peer has none until it has loaded or downloaded a state.
         position = peer.manifest.start if replica is None else replica.position
         session.event(
-            "progress", state=peer.state, round=head.round, outer_step=head.outer_step, steps=progress.steps,
-            tokens=progress.tokens, contributed=peer.contributed, loss=progress.loss,
+            "progress",
+            state=peer.state,
+            round=head.round,
+            outer_step=head.outer_step,
+            steps=progress.steps,
+            tokens=progress.tokens,
+            contributed=peer.contributed,
+            loss=progress.loss,
             tokens_per_s=0.0 if peer.state in IDLE else progress.fields.get("tokens_per_s", 0.0),
-            step_time=progress.step_time, skipped=progress.fields.get("skipped", 0), leased=progress.leased,
-            bytes_sent=session.transport.bytes_sent, bytes_received=session.transport.bytes_received,
-            peers=peer.company, eta=self._eta(peer), **self._credit, **ratio, **self.use.of(peer),
-            run_tokens=position.tokens, **peer.manifest.event_fields,
-        )  # fmt: skip
+            step_time=progress.step_time,
+            skipped=progress.fields.get("skipped", 0),
+            leased=progress.leased,
+            bytes_sent=session.transport.bytes_sent,
+            bytes_received=session.transport.bytes_received,
+            peers=peer.company,
+            eta=self._eta(peer),
+            **self._credit,
+            **ratio,
+            **self.use.of(peer),
+            run_tokens=position.tokens,
+            **peer.manifest.event_fields,
+        )

@@ -30,10 +30,14 @@ async def run(running: Running) -> None:
         for peer in peers:
             peer.set_reachable(finding.reachable)
         session.event(
-            "reachable", reachable=finding.reachable, ports=list(finding.ports), seen=list(finding.seen),
-            answers=finding.answers, relayed=has_relay(session.transport.addresses()),
+            "reachable",
+            reachable=finding.reachable,
+            ports=list(finding.ports),
+            seen=list(finding.seen),
+            answers=finding.answers,
+            relayed=has_relay(session.transport.addresses()),
             proxied=session.transport.proxy is not None,
-        )  # fmt: skip
+        )
         if session.transport.caps.is_helper and not finding.reachable:
             running.warn("this helper gets no work until peers can connect to its port")
 
