@@ -51,6 +51,7 @@ from tests.simulated.tickets import OWNER
 from tests.support import tiny_chat, tiny_models
 
 from atoll.node.data.schedule import FEW_PARTS
+from atoll.node.data.shards import ShardSamples
 from atoll.protocol.audit import allowance, findings
 from atoll.protocol.audit.look import Look, Standard
 from atoll.protocol.engine.training.island_control import IslandControl
@@ -123,7 +124,8 @@ def toy_on(corpus: str, folder: Path, seed: int, shape: dict[str, int] = ONE_LAY
     sizes = {"context": context, "batch": STEP_TOKENS // context, "inner_steps": INNER_STEPS}
     rounds = round(stretch * LONG_ROUNDS)
     toy = Toy(folder, nodes=len(MEMBERS), rounds=rounds, seed=seed, shape=shape, data=data, **sizes)
-    assert len(toy.samples.schedule.slots) > FEW_PARTS
+    assert isinstance(toy.samples, ShardSamples)
+    assert len(toy.samples.schedule.sources[0].slots) > FEW_PARTS
     return toy
 
 
@@ -461,8 +463,8 @@ def main() -> None:
         elif part == "cheats":
             report_cheats(runs_by_name)
         elif part == "caught":
-            for name, (run,) in runs_by_name.items():
-                print(f"{name:28} noise named in round {run['noisy']}, and false statements in {run['liar']}")
+            for name, (found,) in runs_by_name.items():
+                print(f"{name:28} noise named in round {found['noisy']}, and false statements in {found['liar']}")
         else:
             report_honest(runs_by_name)
 

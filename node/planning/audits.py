@@ -227,7 +227,7 @@ def _cost(found: Prediction, auditor: Observer, *, is_on_server: bool) -> AuditC
     newcomer_seconds = found.cycle + allowance.seconds + allowance.seconds / 2 / max(every, 1)
     trusted_seconds = newcomer_seconds + (PASSES_FOR_TRUST - 1) * max(allowance.seconds, found.cycle / fragments)
 
-    data = min(looks * max(job.data.file, 2 * SHARD_BYTES), job.data.size)
+    data: float = min(looks * max(job.data.file, 2 * SHARD_BYTES), job.data.size)
     if job.data.is_kept:
         data = min(data, job.data.size / max(found.actual_rounds / every, 1))
     ram = size.ram_on_cpu(has_model=is_on_server) if device.name == "cpu" else size.ram
