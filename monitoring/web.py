@@ -17,11 +17,12 @@ from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
 from starlette.middleware.gzip import GZipMiddleware
 from starlette.requests import Request
-from starlette.responses import Response
+from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
+from atoll.protocol.base.errors import AddressError
 from atoll.protocol.wire.address import PageAddress
-from atoll.protocol.wire.private_link import CHALLENGE, PRIVATE, seal_answer, view_token
+from atoll.protocol.wire.private_link import CHALLENGE, PRIVATE, seal_answer, split_link, view_token
 
 from .board import LEADERS, Board
 from .metrics import RunCollector
@@ -113,6 +114,8 @@ def create_app(board: Board, lock: Callable[[], Lock | None] = lambda: None) -> 
 
     async def on_error(request: Request, error: Exception) -> Response:
         assert isinstance(error, HTTPException)
+        if lock() is not None and (secret := _secret_in(request.scope["path"])):
+            return RedirectResponse(f"./#key={secret}", headers=HEADERS)
         response = _json({"error": error.detail}, error.status_code)
         response.headers.update(error.headers or {})
         return response
@@ -131,6 +134,15 @@ def _check_viewer(request: Request, lock: Lock | None) -> None:
     shown = request.headers.get("authorization", "").encode()
     if lock.secret is None or not hmac.compare_digest(shown, f"Bearer {view_token(lock.secret)}".encode()):
         raise _refusal()
+
+
+def _secret_in(path: str) -> str | None:
+    """Return the secret of a link whose ``#`` a mail filter has escaped. It may be a wrong one."""
+    try:
+        start, secret = split_link(path)
+    except AddressError:
+        return None
+    return secret if start == "/" else None
 
 
 def _refusal() -> HTTPException:

@@ -443,6 +443,6 @@ $("volunteer").addEventListener("click", (event) => {
   event.preventDefault(); // The jump would take the secret out of the address bar.
   $("join-title").scrollIntoView();
 });
-addEventListener("hashchange", () => location.hash.startsWith("#key=") && location.reload());
+addEventListener("hashchange", () => location.hash.startsWith("#key") && location.reload());
 document.addEventListener("visibilitychange", () => document.hidden || refresh());
 refresh();

@@ -1,6 +1,6 @@
 // The private link with which the page was opened (docs/spec/private-link.md). Its secret never leaves the browser.
 
-export const secret = /^#key=([a-z2-7]{26})\.?$/.exec(location.hash.toLowerCase())?.[1];
+export const secret = /^#key(?:=|%3d)([a-z2-7]{26})(?![a-z0-9])/.exec(location.hash.toLowerCase())?.[1];
 export const credentials = secret ? { Authorization: `Bearer ${sha256(`atoll link view 1 ${secret}`)}` } : {};
 
 // FIPS 180-4, for ASCII text of at most 55 characters, which is one block. Plain http has no crypto.subtle.

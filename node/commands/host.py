@@ -108,7 +108,7 @@ def host(
 
     Examples:
 
-      atoll host --model HuggingFaceTB/SmolLM2-135M --lora 8 --data corpus/ --public-name run.example.org
+      atoll host --model HuggingFaceTB/SmolLM2-135M --lora 8 --data corpus/ --admit link --public-name example.org
 
       atoll host --days 14 --nodes 12 --gpu rtx3060 --up 20Mbit --admit ticket --data corpus/ --public-name example.org
 

@@ -256,6 +256,10 @@ class Summary:
                 if "link" not in fields:
                     what = "This server has no valid link, so its page opens to nobody. To make a new one:"
             blocks.append([what, f"atoll ticket {command} {run} --key {self._key}"])
+        if "link" in fields and fields["url"].startswith("http:") and not self._is_local:
+            blocks.append(
+                ["With plain http, a hostile network can steal the link from a browser, but not from a node."]
+            )
         if fields["sign"]:
             blocks.append(["For the run to use this server, the owner signs:", fields["sign"]])
             if self.manifest.access.has_tickets and self.manifest.protocol < GRANTERS_PROTOCOL:

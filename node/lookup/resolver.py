@@ -70,7 +70,7 @@ def look_up(url: str, state: Path | None, *, is_signing: bool) -> RunAddress:
         print_warning(f"{_other_run(page, known, shown)}; this command uses the new one")
     if not is_signing:
         return address
-    if secret is None and not is_protected(page):
+    if not is_protected(page):  # Also with a link: whoever else has it can pose as the page.
         print_warning(
             f"plain http does not prove that the run's servers are {', '.join(address.peer_ids)}; with the owner's "
             "key, prefer https or the full address"

@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import re
 import secrets
+import string
 from collections.abc import Iterable
 from typing import Annotated
 
@@ -54,7 +55,7 @@ def split_link(text: str) -> tuple[str, str | None]:
     url, *rest = LINK_MARK.split(text, maxsplit=1)
     if not rest:
         return text, None
-    secret = rest[0].lower()
+    secret = rest[0].lower().rstrip(string.punctuation)  # That of the sentence from which it was copied.
     if re.match(_SECRET, secret) is None:
         raise AddressError("the link is damaged or cut short; copy all of it again, or ask the organiser for the link")
     return url, secret

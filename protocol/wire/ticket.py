@@ -43,8 +43,8 @@ LATEST = 253_402_300_799
 
 _PREFIX = "t1"
 _TOKEN = re.compile(rf"\+{_PREFIX}[A-Za-z0-9_-]{{16,}}")
-LINK_MARK = re.compile("(?:#|%23)key(?:=|%3D)", re.IGNORECASE)
-"""What precedes the secret of a private link. Some mail programs escape it, which would make it part of the path."""
+LINK_MARK = re.compile(r"(?:\\?#|%(?:25)?23)key(?:\\?=|%(?:25)?3D)", re.IGNORECASE)
+"""What precedes the secret of a private link. Mail filters escape it, even twice, and so does zsh in pasted text."""
 _LINK_SECRET = re.compile(rf"{LINK_MARK.pattern}\w+", re.IGNORECASE)
 _SECRET, _CHECKSUM = 32, 4
 

@@ -14,6 +14,7 @@ from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.base.units import several
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.signed_manifest import load_signed
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES
 from atoll.protocol.watch.link_keeper import LinkFiles
 from atoll.protocol.wire.address import Multiaddr
@@ -31,6 +32,17 @@ def check_link_options(host: Host) -> None:
         raise UsageError("a link leads to the run's page; leave out --http off, or use --admit ticket")
     if host.options.invitation:
         raise UsageError("a run with a link publishes no invitation; leave out --invitation")
+    signed = host.given.call.manifest
+    if signed is not None:  # Once the folder holds an open run, a plain restart would serve it.
+        _check_tickets(load_signed(Path(signed)))
+
+
+def _check_tickets(manifest: Manifest) -> None:
+    if manifest.access.admit != "ticket":
+        raise UsageError(
+            '--admit link needs a manifest with access.admit = "ticket"; make a new one with `atoll manifest new '
+            """--admit ticket`, or give atoll.create_run settings={"access": {"admit": "ticket"}}"""
+        )
 
 
 def _wants_link(host: Host) -> bool:
@@ -42,8 +54,7 @@ def keep_link(host: Host, manifest: Manifest, key: Path | None) -> None:
     """Sign the link of a run that is to have one. The next run gets the secret of the earlier one."""
     files = host.folder.link
     if _wants_link(host) and not files.is_private:
-        if manifest.access.admit != "ticket":
-            raise UsageError('--admit link needs a manifest with access.admit = "ticket"; sign one in another run')
+        _check_tickets(manifest)
         if key is None:
             raise UsageError("only the owner can make the run's link; give --key")
         after = host.given.call.after

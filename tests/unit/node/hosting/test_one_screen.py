@@ -111,6 +111,13 @@ def test_a_host_without_a_source_url_says_once_how_to_pass_atoll_on(say, monkeyp
 
 
 @pytest.mark.slow
+def test_a_run_with_a_link_fits_a_screen(say, monkeypatch):
+    monkeypatch.setattr(Summary, "_is_local", False)
+    corpus(Path("corpus"))
+    check_screen(say("host --preset demo --data corpus --admit link"))
+
+
+@pytest.mark.slow
 def test_a_small_fine_tune_fits_a_screen_and_gets_no_useless_advice(say):
     from tests.support.tiny_chat import write_chat_model
 

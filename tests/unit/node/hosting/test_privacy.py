@@ -9,6 +9,7 @@ import pytest
 
 from atoll.__main__ import run
 from atoll.node.commands import host_steps
+from atoll.node.hosting.summary import Summary
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.watch.link_keeper import LinkFiles
 from tests.real.harness import OWNER, small_manifest, text_folder
@@ -19,7 +20,7 @@ WARNING = "can download your"
 
 
 def sign(**access):
-    manifest = small_manifest(text_folder(Path("text")), access={"steerable": True, **access})
+    manifest = small_manifest(text_folder(Path(f"text-{access.get('admit')}")), access={"steerable": True, **access})
     Path("signed.toml").write_text(manifest.to_toml())
     Path("owner.key").write_bytes(OWNER.marshal())
     Path("owner.key").chmod(0o600)
@@ -59,6 +60,15 @@ def test_a_link_is_refused_where_it_cannot_work(host, words, cause):
     done = host(*sign(), "--admit", "link", *words)
     assert (done.code, done.server) == (2, None)
     assert cause in done.errors[0]
+    assert LINK.search(host(*sign(admit="ticket"), "--admit", "link").out)  # The folder has not taken the open run.
+
+
+@pytest.mark.parametrize("url", ["http://run.example.org:8080/", "https://run.example.org/"])
+def test_the_host_says_what_plain_http_means_for_a_browser(host, monkeypatch, url):
+    monkeypatch.setattr(Summary, "_is_local", False)
+    monkeypatch.setattr(Summary, "_public_url", lambda self, local: url)
+    said = host(*sign(admit="ticket"), "--admit", "link").out
+    assert ("steal the link from a browser" in said) == url.startswith("http:")
 
 
 @pytest.mark.slow

@@ -1,5 +1,7 @@
 """A private link against a real page, with a proxy in between that reads and changes the plain http."""
 
+import contextlib
+import http.client
 import json
 import threading
 import time
@@ -14,6 +16,7 @@ from msgspec.structs import replace
 from atoll.__main__ import run
 from atoll.monitoring.updates import Lock
 from atoll.monitoring.web import FILES, create_app
+from atoll.node.lookup import resolver
 from atoll.node.lookup.hosted_links import note_folder
 from atoll.node.monitor.command_warnings import begin_command
 from atoll.node.runtime.joining import address_to_join, read_address, service_address
@@ -162,10 +165,45 @@ def test_a_node_restarts_with_its_link_while_the_page_is_down(proxy, capsys):
     assert all(not file.stat().st_mode & 0o077 for file in Path("node/pages").iterdir())
 
 
-@pytest.mark.parametrize("form", ["{}/#key={}", "<{}#key={}>", "{}/%23key%3D{}", "{}/#key={}."])
+@pytest.mark.parametrize(
+    "form",
+    [
+        "{}/#key={}",
+        "<{}#key={}>",
+        "{}/#key={}.",
+        "{}/#key={}),",
+        "{}/%23key%3D{}",
+        "{}/%2523key%253D{}",
+        r"{}/\#key\={}",
+    ],
+)
 def test_a_pasted_link_works_and_its_secret_is_never_sent(proxy, form):
     assert read_address(form.format(proxy.url, SECRET)) == INVITATION
     assert SECRET.encode() not in b"".join(proxy.seen)
+
+
+def test_a_browser_is_sent_on_from_a_link_that_a_mail_filter_has_escaped(page):
+    with contextlib.closing(http.client.HTTPConnection(page.removeprefix("http://"), timeout=60)) as connection:
+        for path, target in [
+            (f"/%23key={SECRET}", f"./#key={SECRET}"),
+            (f"/%2523key%253D{SECRET}", f"./#key={SECRET}"),
+            (f"/%23key={SECRET}%0D%0Ax:y", None),
+            (f"/elsewhere/%23key={SECRET}", None),
+        ]:
+            connection.request("GET", path)
+            response = connection.getresponse()
+            response.read()
+            assert (response.status, response.getheader("location")) == (307 if target else 404, target)
+
+
+def test_the_owners_key_is_warned_of_plain_http_since_any_holder_of_the_link_can_pose_as_the_page(
+    proxy, monkeypatch, capsys
+):
+    monkeypatch.setattr(resolver, "is_protected", lambda page: False)
+    read_address(proxy.link)
+    assert "plain http" not in capsys.readouterr().err
+    read_address(proxy.link, is_signing=True)
+    assert "plain http" in capsys.readouterr().err
 
 
 def test_an_error_says_to_ask_for_the_link_and_quotes_no_secret(proxy, capsys):
@@ -240,5 +278,8 @@ def test_a_browser_shows_the_page_by_the_link_and_never_sends_its_secret(proxy):
         assert (tab.inner_text("#name"), tab.url, tab.is_hidden("#private")) == (RUN.name, proxy.link, True)
         assert tab.inner_text("#join") == f"atoll node '{proxy.link}'"
         assert "--follow" in tab.inner_text("#join-own-pc")
+        for ending in f"/#key%3D{SECRET}),", f"/%23key={SECRET}":
+            tab, _ = open_page(browser, proxy.page + ending)
+            tab.wait_for_selector("#volunteer")
     sent = b"".join(proxy.seen)
     assert (view_token(SECRET).encode() in sent, SECRET.encode() in sent) == (True, False)
