@@ -220,7 +220,8 @@ def new_link(
     The nodes that came by the old link leave the run, because a stranger may be among them. What they have contributed
     stays, and each returns when it is started with the new link. Those with a personal invitation stay.
 
-    A run with tickets that had no link gets one, and its page becomes private for good.
+    A run with tickets that had no link gets one, and its page becomes private for good. Its servers and all new nodes
+    then need a release after 0.10.0.
 
     Examples:
 
@@ -240,7 +241,7 @@ def new_link(
 
 def _fate_of_members(revoked: list[Row]) -> str:
     if not revoked:
-        return "the page now opens only with this link; the present members stay"
+        return "the page now opens only with this link; the present members stay, and new ones need atoll after 0.10.0"
     count = sum(row["used"] for row in revoked)
     if not count:
         return "the old link no longer works; no node had joined by it"
