@@ -162,6 +162,11 @@ def _skip_files_of_pages(selection: Selection, pages: Sequence[Candidate], confi
     if config.has_fourth_converters and not config.scripts:
         names |= files_of_sites(selection.files, pages)
     selection.skip(lambda file: "belongs to a web page" if file.name in names else None)
+    if sheets := sorted(name for name in names if name.lower().endswith(".css")):
+        selection.warnings.append(
+            f"style sheets outside a page, such as {printable(sheets[0])}, are not applied, so text that they hide is "
+            "kept; check it with `atoll data show --save`, or save the pages as MHTML"
+        )
     if names:
         selection.warnings.append(
             f"web pages give only their visible text, without {several(len(names), 'file')} of their styles, scripts "

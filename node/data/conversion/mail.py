@@ -19,7 +19,7 @@ from .mail_folders import is_discarded, labels_in
 from .mail_history import before_history, stand_in, without_quotes
 from .mail_masks import ADDRESS, masked
 from .output import MAX_UNPACKED, THIRD, VERSION, Output, Unreadable, check_size, read_whole, text_output
-from .page_text import PageReader
+from .page_text import CONCEALED, PageReader
 
 _SEPARATOR = re.compile(rb"From .{0,200}(?:\d\d:\d\d[^,]{0,20} \d{4}\b|\b[A-Z][a-z]{2}, .{0,20}\d{4} \d\d:\d\d)")
 """The line before each message of a mailbox. Not every program escapes the other lines that begin with "From"."""
@@ -184,6 +184,7 @@ class _MailReader:
             "empty": f"left out {messages('empty')} without text of their own",
             "history": f"left out all below the head of an earlier mail in {messages('history')}",
             "unmarked": f"forwarded text may remain in {messages('unmarked')}, where nothing marks its start",
+            "concealed": f"in {messages('concealed')}, words are {CONCEALED}",
             "token": f"{MASK} stands for {several(self.lost['token'], 'access token')}",
         }
         return [loss for key, loss in losses.items() if self.lost[key]] + self._decoder.losses()
@@ -214,7 +215,10 @@ class _MailReader:
         text = self._decoder.part(part).replace("\r\n", "\n").replace("\r", "\n")
         if kind == "text/html":
             marks = mail_third.stand_in if self._version == THIRD else stand_in
-            return PageReader(self._version, stand_in=marks).read(text)
+            reader = PageReader(self._version, stand_in=marks)
+            text = reader.read(text)
+            self.lost["concealed"] += reader.has_concealed_text
+            return text
         text, attached = _UUENCODED.subn("", text)
         lost["attachment"] += attached
         if str(part.get_param("format")).lower() == "flowed":

@@ -14,8 +14,8 @@ _UNSPACED = (
 """The scripts in which the next word follows an address without a space, such as Thai, Japanese and Chinese."""
 _LETTER = rf"[^\W{_UNSPACED}]"
 _UNSPACED_LETTER = rf"(?:(?=\w)[{_UNSPACED}])"
-_OF_A_NAME = rf"(?:{_LETTER}|[.+=-]|%(?!40|2540)|'(?<=\w')(?=\w))"
-_NAME = rf"(?<!{_LETTER})(?<![.+=%-])(?<!{_LETTER}')(?:mailto:)?{_OF_A_NAME}{{1,128}}+"
+_OF_A_NAME = rf"(?:{_LETTER}|[.+=-]|%(?!40|2540)|['’](?<=\w.)(?=\w))"
+_NAME = rf"(?<!{_LETTER})(?<![.+=%-])(?<!{_LETTER}['’])(?:mailto:)?{_OF_A_NAME}{{1,128}}+"
 _LABEL = rf"(?:{_LETTER}|-){{1,63}}+"
 _DOT = r"(?:\.|%2[eE]| ?[\[({<](?i:dot|punkt|point|punto|\.)[\])}>] ?| (?:dot|DOT) )"
 _DOMAIN = rf"{_LABEL}(?:{_DOT}{_LABEL}){{0,10}}{_DOT}[^\W\d_{_UNSPACED}]{{2,}}"
@@ -37,13 +37,14 @@ _SPELLED = re.compile(rf"(?P<name>{_NAME})(?P<at>\sat\s){_HOST}(?![A-Za-z0-9(/-]
 
 _OF_A_LINK = rf"""(?:[^\s<>"“”«»{_UNSPACED}]|{_UNSPACED_LETTER}{{1,100}}+(?=[/?&=#]))"""
 _START = r"(?:(?<![a-z])[a-z][a-z0-9+]{1,15}://|(?<![a-z0-9@.])www\.)"
+_CODE = r"(?:[\d=]|(?-i:[A-Za-z][A-Z])|-[a-z]{1,20}+-)"
 _LINK = re.compile(
     rf"(?<=<){_START}[^\s<>]{{1,2000}}+(?:\n[^\s<>]{{1,2000}}+){{1,30}}(?=>)"
     # A program that wraps lines breaks a long link, and its rest then fills lines of its own.
     rf"|{_START}[!-~]{{50,2000}}+(?:\n(?!{_START})(?=[!-~]*[\d=&%])[\w%&=?/+.~#-]{{6,}}+$)+"
     rf"|{_START}{_OF_A_LINK}++"
-    # Without a scheme, only a query or a number shows that a path may be personal.
-    rf"|(?<![a-z0-9@./-])(?-i:{_HOST})(?::\d+)?(?=[/?][!-~]{{0,200}}?[\d=])[/?]{_OF_A_LINK}++",
+    # Without a scheme, only a query or a code such as x7, AbCd or abc-defg-hij shows that a path may be personal.
+    rf"|(?<![a-z0-9@./-])(?-i:{_HOST})(?::\d+)?(?=[/?][!-~]{{0,200}}?{_CODE})[/?]{_OF_A_LINK}++",
     re.I | re.M,
 )
 

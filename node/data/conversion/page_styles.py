@@ -28,15 +28,32 @@ MAX_COMPARISONS = 20_000_000
 _MAX_NESTING = 30
 _PROPERTIES = re.compile(
     r"(display|visibility|content-visibility|vertical-align|text-decoration|white-space|list-style|font-family"
+    r"|opacity|color|font-size|left|top|text-indent"
     r"|float|position|(?:margin|padding)(?:-left|-right|-inline(?:-start|-end)?)?)(?:-line|-type)?"
 )
 _EMBEDDED = re.compile(r"(?<=;base64,)[A-Za-z0-9+/=]++")
 _HIDING = {"display": ("none",), "visibility": ("hidden", "collapse"), "content-visibility": ("hidden",)}
+_FAR = re.compile(r"-(?:999|[0-9]{4,})[a-z%]+")
+_CONCEALING = {
+    "opacity": re.compile(r"0*\.?0+%?"),
+    "color": re.compile(r"transparent|rgba\(.*,\s*0\)"),
+    "font-size": re.compile(r"0[a-z%]*|1p[xt]"),
+    "left": _FAR,
+    "top": _FAR,
+    "text-indent": _FAR,
+}
 _EPUB_ATTRIBUTE = re.compile(r"\[\s*(epub|xml)\|")
 
 
 def is_hidden(style: Style) -> bool:
     return any(style.get(name) in values for name, values in _HIDING.items())
+
+
+def concealing(style: Style) -> set[str]:
+    """Return the properties that make text transparent, tiny or far off the screen."""
+    is_moved = style.get("position") in ("absolute", "fixed", "relative")
+    found = {name for name, values in _CONCEALING.items() if values.fullmatch(style.get(name, ""))}
+    return found if is_moved else found - {"left", "top"}
 
 
 def is_set_apart(style: Style) -> bool:

@@ -12,10 +12,12 @@ from .equations import from_mathml
 from .notation import LOWERED, RAISED, UNKNOWN, Span, at_level, counted_in_font, unknown_signs, written
 from .office_xml import Element
 from .output import THIRD, Unreadable, check_size
-from .page_styles import PageStyles, Style, is_hidden, is_set_apart
+from .page_styles import PageStyles, Style, concealing, is_hidden, is_set_apart
 from .page_tree import MAX_DEPTH, MAX_TAGS, parse_page, too_deep
 from .word_lists import list_number
 
+CONCEALED = "kept although they are transparent, tiny or off the screen"
+_INHERITED = ("white-space", "font-family", "list-style", "color", "font-size")
 _MAX_COLUMNS = 100
 _LONG_CELL = 500
 """The characters above which a cell of a table without headings is taken for a column of the page."""
@@ -39,6 +41,7 @@ _COUNTER = re.compile(
 )
 """The classes, roles and types of what numbers the lines of code, or the pages of a printed book."""
 _COUNT = re.compile(r"(?i)[\s\[({]*+(?:(?:p|pg|page|s|seite)\b\.?\s*)?(?:[\d\s]*+|[ivxlc]++)[\s\])}.:|]*+")
+_BEFORE_A_REFERENCE = re.compile(r"(?i)\b(?:pages?|pp?\.|seite|lines?)[ \xa0]$")
 _CHECK_BOXES = {"checkbox-on": "☒", "checkbox-off": "☐"}
 """Notion draws them with these classes."""
 _LEVELS = {"sup": RAISED, "super": RAISED, "sub": LOWERED}
@@ -106,7 +109,13 @@ class PageReader:
         losses = unknown_signs(self._counts["symbols"])
         if 4 * self._counts["hidden"] > self._counts["shown"]:  # Nearly every page hides a dialog or a hint.
             losses.append(f"{self._counts['hidden']:,} characters of hidden text are left out, as in closed tabs")
+        if self._counts["concealed"]:  # A script often fades such text in, so leaving it out would lose articles.
+            losses.append(f"{self._counts['concealed']:,} characters are {CONCEALED}")
         return losses
+
+    @property
+    def has_concealed_text(self) -> bool:
+        return self._counts["concealed"] > 0
 
     def _inside(self, parent: Element, style: Style, depth: int) -> str:
         gap = " " if style.get("display", "").endswith(("flex", "grid")) else ""
@@ -121,17 +130,22 @@ class PageReader:
         text = _INVISIBLE.sub("", stored).replace("\xa0", " ").replace("\r\n", "\n")
         font = style.get("font-family", "").partition(",")[0].strip("'\" ")
         text = counted_in_font(text, font, self._counts)
+        if text.strip() and concealing(style):
+            self._counts["concealed"] += len(text.strip())
         if style.get("white-space", "").startswith(("pre", "break-spaces")):
             return text.translate(_KEEP)
         return re.sub(r"[ \t\n\r\f]+", " ", text)
 
     def _style(self, element: Element, outer: Style) -> Style:
-        style = {name: outer[name] for name in ("white-space", "font-family", "list-style") if name in outer}
+        style = {name: outer[name] for name in _INHERITED if name in outer}
         if element.tag == "pre":
             style["white-space"] = "pre"
         if element.get("face"):
             style["font-family"] = element.get("face")
-        return style | self._styles.of(element)
+        style |= self._styles.of(element)
+        if concealing(outer).difference(_INHERITED):  # No element within can undo it.
+            style["opacity"] = "0"
+        return style
 
     def _element(self, element: Element, outer: Style, depth: int) -> str:
         if depth > MAX_DEPTH:
@@ -287,10 +301,14 @@ def _sign_of(element: Element) -> str:
 def _is_counter(element: Element) -> bool:
     """Return whether an element is the number of a line of code or of a printed page."""
     names = " ".join(element.get(name, "") for name in ("class", "role", "epub:type"))
-    if not _COUNTER.search(names) or element.tag in ("pre", "code", "table"):
+    if not _COUNTER.search(names) or element.tag in ("pre", "code", "table", "html"):
         return False
     # A cell is one only beside code, because an invoice has line numbers and an index has page numbers.
     if element.tag in ("td", "th") and not re.search("linenos|gutter|blob-num|ln-numbers", names):
+        return False
+    previous = element.getprevious()
+    before = element.getparent().text if previous is None else previous.tail
+    if _BEFORE_A_REFERENCE.search((before or "")[-10:]):  # In "see page 44", the number belongs to the sentence.
         return False
     text = "".join(element.itertext())
     return bool(text.strip()) and _COUNT.fullmatch(text) is not None

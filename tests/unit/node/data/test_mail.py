@@ -177,6 +177,11 @@ def test_addresses_and_links_are_replaced_without_their_neighbours(text, expecte
     assert masked(text) == (expected or text)
 
 
+@pytest.mark.parametrize("private", ["meet.example.com/abc-defg-hij", "short.ly/AbCdEf", "o’neil@example.org"])
+def test_nothing_remains_of_a_code_or_a_name(private):
+    assert masked(f"Use {private} today.") in ("Use [link] today.", "Use [address] today.")
+
+
 def test_a_subject_is_decoded_as_a_mail_program_does(converted):
     content = b"Subject: Re: =?iso-2022-jp?B?GyRCLSEbKEI=?= =?gb2312?Q?=86=B4?= 5\n\nAt six."
     assert converted("a.eml", content)[0] == "Re: ①喆 5\n\nAt six."
