@@ -178,9 +178,10 @@ class _MailReader:
         def messages(key: str) -> str:
             return several(self.lost[key], "message")
 
+        drafts = ", or among the drafts" if self._version > THIRD else ""
         losses = {
             "attachment": f"left out {several(self.lost['attachment'], 'attachment')}",
-            "discarded": f"left out {messages('discarded')} in spam or trash, or among the drafts",
+            "discarded": f"left out {messages('discarded')} in spam or trash{drafts}",
             "empty": f"left out {messages('empty')} without text of their own",
             "history": f"left out all below the head of an earlier mail in {messages('history')}",
             "unmarked": f"forwarded text may remain in {messages('unmarked')}, where nothing marks its start",
