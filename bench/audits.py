@@ -110,6 +110,8 @@ CORPORA = {
 }
 CHEATED_CORPUS = "code and a log"
 LONG_ROUNDS = 60
+LARGE_CLAIM_ROUNDS = 165
+"""A claim of eight times the rows takes longer to judge."""
 STEP_TOKENS = 512
 INNER_STEPS = 5
 ONE_LAYER = {"width": 112, "heads": 4, "kv_heads": 4, "ffn": 288}
@@ -117,13 +119,12 @@ FOUR_LAYERS = {"width": 64, "heads": 2, "kv_heads": 2, "ffn": 192, "layers": 4}
 MEMBERS = "p0", "p1", "p2", "p3"
 
 
-def toy_on(corpus: str, folder: Path, seed: int, shape: dict[str, int] = ONE_LAYER, stretch: float = 1.0) -> Toy:
+def toy_on(corpus: str, folder: Path, seed: int, shape: dict[str, int] = ONE_LAYER, rounds: int | None = None) -> Toy:
     kinds = CORPORA[corpus]
     context = 64 if "chats" in kinds else 16
     data = [str(folder_of(kind)) for kind in kinds]
     sizes = {"context": context, "batch": STEP_TOKENS // context, "inner_steps": INNER_STEPS}
-    rounds = round(stretch * LONG_ROUNDS)
-    toy = Toy(folder, nodes=len(MEMBERS), rounds=rounds, seed=seed, shape=shape, data=data, **sizes)
+    toy = Toy(folder, nodes=len(MEMBERS), rounds=rounds or LONG_ROUNDS, seed=seed, shape=shape, data=data, **sizes)
     assert isinstance(toy.samples, ShardSamples)
     assert len(toy.samples.schedule.sources[0].slots) > FEW_PARTS
     return toy
@@ -215,12 +216,8 @@ STAYS = 3
 
 
 def named_at(swarm: AuditedSwarm, name: str) -> int | None:
-    """Return the round of a member's last failure if it is named. An outer step is a share of the budget instead."""
     record = swarm.records().get(name)
-    if record is None or not record.is_named:
-        return None
-    steps = [commit.body.outer_step for commit in swarm.chain(swarm.best.id) if commit.body.chunks]
-    return sum(step <= record.failed[-1].outer_step for step in steps)
+    return record.failed[-1].outer_step if record is not None and record.is_named else None
 
 
 def run_caught(seed: int, corpus: str) -> Row:
@@ -245,8 +242,8 @@ def run_cheat(seed: int, name: str) -> Row:
     if name.startswith("honest"):
         options = {"steps": {"p0": STEP_TIME / 8}}
     with scratch() as folder:
-        stretch = (8 + 3) / 4 if "8 times" in name else 1.0  # The budget counts tokens, and must last as many commits.
-        toy = toy_on(CHEATED_CORPUS, folder, seed, FOUR_LAYERS if "layer" in name else ONE_LAYER, stretch)
+        rounds = LARGE_CLAIM_ROUNDS if "8 times" in name else None
+        toy = toy_on(CHEATED_CORPUS, folder, seed, FOUR_LAYERS if "layer" in name else ONE_LAYER, rounds)
         swarm = audited_swarm(toy, seed, **options)
         watch = Watch(swarm)
         if name == "leaves early":

@@ -113,7 +113,7 @@ class Standard:
                 find, as they do when the learning rate reaches zero.
         """
         witnesses = [one for one in witnesses if look.can_be_compared_with(one.steps)]
-        level = min(usual_level, 1.0)
+        level = min(max(usual_level, 0.0), 1.0)
         present_level = max((one.z / one.predicted for one in witnesses if one.predicted >= WITNESSING), default=0.0)
         return cls(
             expected=level * look.predicted,

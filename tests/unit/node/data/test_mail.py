@@ -50,13 +50,13 @@ def test_discarded_mail_is_left_out(converted, header):
     assert bodies(text) == ["Number 0."]
     assert losses == ["left out 1 message in spam or trash, or among the drafts"]
     assert len(bodies(converted("a.mbox", content, THIRD)[0])) == 2
+    with pytest.raises(Unreadable, match="spam, deleted or a draft"):
+        converted("a.eml", header.encode() + b"\n" + bytes(mail("One")))
 
 
 def test_the_third_converters_do_not_claim_to_leave_out_drafts(converted):
     _, losses = converted("a.mbox", mailbox("X-Unsent: 1", "X-Gmail-Labels: Trash"), THIRD)
     assert losses == ["left out 1 message in spam or trash"]
-    with pytest.raises(Unreadable, match="spam, deleted or a draft"):
-        converted("a.eml", header.encode() + b"\n" + bytes(mail("One")))
 
 
 @pytest.mark.parametrize(
