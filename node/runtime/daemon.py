@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -16,6 +17,7 @@ from contextlib import (
     nullcontext,
 )
 from dataclasses import replace
+from enum import Enum, auto
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -87,24 +89,42 @@ async def run_node(options: NodeOptions) -> int:
 
         signals: AbstractContextManager[None] = nullcontext()
         while True:  # One session for each admission.
-            try:
-                with signals:
-                    async with node_session(options, echo, check=machine.check) as session:
-                        farewell.pop_all()  # A node that has queued again says farewell only once.
-                        farewell.enter_context(saying_farewell(session, options.address, echo))
-                        node = _build_node(session, options, machine, echo)
-                        if isinstance(node, Participant):
-                            await live(session, node)
-                        else:
-                            await node.run()  # A box runs that loop for each of its devices.
+            with signals:
+                outcome = await _take_part(options, machine, echo, farewell)
+            if outcome is _Outcome.FINISHED:
                 return ending().code
-            except RunOver:  # The session has logged the end.
-                return 0
-            except TicketRefused as error:
-                if error.reason != "lapsed" or ending().signal is not None or options.world.machines > 1:
-                    raise
-                _warn(echo, f"{error}. Starting again")
+            gc.collect()  # The line can take hours, and the last peer holds a copy of the model in reference cycles.
             signals = on_signals(task.cancel)  # type: ignore[arg-type]  # The first session has left signals ignored.
+
+
+class _Outcome(Enum):
+    """Why a node's session has ended."""
+
+    FINISHED = auto()
+    """The run is over, or this process was asked to end."""
+    LAPSED = auto()
+    """The node's admission has gone to a stranger who waited. The next session waits in line for another."""
+
+
+async def _take_part(options: NodeOptions, machine: Machine, echo: ConsoleEcho, farewell: ExitStack) -> _Outcome:
+    """Join the run, live in it, and release everything. The node's last lines are left to ``farewell``."""
+    try:
+        async with node_session(options, echo, check=machine.check) as session:
+            farewell.pop_all()  # A node that has queued again says farewell only once.
+            farewell.enter_context(saying_farewell(session, options.address, echo))
+            node = _build_node(session, options, machine, echo)
+            if isinstance(node, Participant):
+                await live(session, node)
+            else:
+                await node.run()  # A box runs that loop for each of its devices.
+    except RunOver:  # The session has logged the end.
+        pass
+    except TicketRefused as error:
+        if error.reason != "lapsed" or ending().signal is not None or options.world.machines > 1:
+            raise
+        _warn(echo, f"{error}. Starting again")
+        return _Outcome.LAPSED
+    return _Outcome.FINISHED
 
 
 def _warn(echo: ConsoleEcho, message: str) -> None:

@@ -29,11 +29,13 @@ async def live(session: Session, participant: Participant) -> None:
                 case Situation.NEW_PHASE:
                     # The trainer and the data stay. The next attempt replaces whichever no longer suits the settings.
                     situation = await phases.enter_newest()
-                    backoff = Backoff()
+                    backoff = Backoff()  # The change may have mended what was lacking.
                 case Situation.READY:
+                    # This is where the node trains. One attempt can last for the whole run.
                     situation = await phases.until_changed(participant.attempt())
                 case Situation.RESTING:
                     # The attempt has handed in its work, so the owner gets the whole machine back.
+                    # The wait also closes the data, which stops its downloads.
                     await participant.release_device()
                     situation = await phases.until_changed(participant.wait_while_resting())
                 case Obstacle() as obstacle:
@@ -46,7 +48,7 @@ async def live(session: Session, participant: Participant) -> None:
                     # The data stays open, so that a download keeps trying.
                     await participant.release_device()
                     situation = await phases.until_changed(participant.wait_out(obstacle, delay))
-                    backoff.note_retry()
+                    backoff.note_retry()  # An attempt that lasts for an hour from now resets the delay.
                 case Situation.IDLE:
                     # A pause lasts until the next phase. After a stop, this returns FINISHED.
                     situation = await phases.until_changed(phases.idle(participant))

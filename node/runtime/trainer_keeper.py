@@ -123,7 +123,7 @@ class DataKeeper:
     async def open(
         self, session: Session, bootstrap: Sequence[PeerId], limit: int | None, *, is_quiet: bool = False
     ) -> DataConfig:
-        """Make ``session.data`` available with :func:`.following.open_data`, and return it with the paths to use."""
+        """Make ``session.data`` available with :func:`.session_phases.open_data`, and return it with its paths."""
         if self.opened is None or session.data != self._asked:
             await self.close()
             self._asked = session.data

@@ -5,6 +5,7 @@ import contextlib
 import json
 import shlex
 import signal
+import weakref
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -16,7 +17,7 @@ from atoll.node.monitor.console import LogStyle
 from atoll.node.monitor.wording.farewell import farewell
 from atoll.node.runtime import daemon
 from atoll.node.runtime.options import NodeOptions
-from atoll.protocol.base.errors import StateError, TicketRefused
+from atoll.protocol.base.errors import RunOver, StateError, TicketRefused
 from atoll.protocol.base.shutdown import on_signals, run_to_end
 from atoll.protocol.base.units import format_progress
 from atoll.protocol.membership.ticket_refusals import lapse_of, refusal_of
@@ -168,6 +169,35 @@ def test_a_node_that_loses_its_seat_queues_again_and_still_hears_a_signal(tmp_pa
     errors.append(refusal_of("missing", phase.manifest, None))
     with pytest.raises(TicketRefused):
         run_to_end(daemon.run_node(options))
+
+
+def test_a_node_that_waits_in_line_again_has_freed_its_model(tmp_path, monkeypatch):
+    phase = phase_of()
+    session = SimpleNamespace(
+        manifest=phase.manifest, phase=phase, folder=tmp_path, signer=SimpleNamespace(peer_id=PEER)
+    )
+    nodes = weakref.WeakSet()
+    held_at_each_start = []
+
+    class Node:
+        def __init__(self, *_):
+            self.cycle = self
+            nodes.add(self)
+
+        async def run(self):
+            raise lapse_of(phase.manifest)
+
+    @contextlib.asynccontextmanager
+    async def node_session(options, echo, check):
+        held_at_each_start.append(len(nodes))
+        if len(held_at_each_start) == 2:
+            raise RunOver("the run has finished")
+        yield session
+
+    monkeypatch.setattr(daemon, "node_session", node_session)
+    monkeypatch.setattr(daemon, "_build_node", Node)
+    assert run_to_end(daemon.run_node(NodeOptions(str(ADDRESS), device="cpu", log=LogStyle.plain))) == 0
+    assert held_at_each_start == [0, 0]
 
 
 @pytest.mark.parametrize(("key", "text"), [("round.every", "round length: 1 -> 2"), ("round.max_lease", None)])
