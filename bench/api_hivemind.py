@@ -54,9 +54,14 @@ def with_hivemind(address: str, model: nn.Module, optimizer: Any, step: Step, ro
 
     dht = hivemind.DHT([address], host_maddrs=[LOOPBACK], start=True)  # added
     optimizer = hivemind.Optimizer(  # added
-        dht=dht, run_id="bench", optimizer=optimizer, use_local_updates=True, batch_size_per_step=BATCH,  # added
-        target_batch_size=PEERS * INNER_STEPS * BATCH, matchmaking_time=1.0,  # added
-    )  # fmt: skip
+        dht=dht,
+        run_id="bench",
+        optimizer=optimizer,
+        use_local_updates=True,
+        batch_size_per_step=BATCH,  # added
+        target_batch_size=PEERS * INNER_STEPS * BATCH,
+        matchmaking_time=1.0,  # added
+    )
     optimizer.load_state_from_peers()  # added
     while optimizer.local_epoch < rounds:
         step(optimizer, optimizer.local_epoch)
@@ -93,9 +98,7 @@ def work(system: str, address: str, number: int, rounds: int, folder: Path) -> N
 
     LOOPS[system](address, model, torch.optim.Adam(model.parameters()), step, rounds, str(folder / str(number)))
     weights = nn.utils.parameters_to_vector(model.parameters()).detach().numpy()
-    result = {
-        "times": times, "loss": loss_on(held_out).item(), "digest": hashlib.sha256(weights.tobytes()).hexdigest()
-    }  # fmt: skip
+    result = {"times": times, "loss": loss_on(held_out).item(), "digest": hashlib.sha256(weights.tobytes()).hexdigest()}
     (folder / f"{number}.json").write_text(json.dumps(result))
 
 

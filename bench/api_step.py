@@ -31,9 +31,13 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
         atoll.create_run(
-            model, folder / "run.toml", key=folder / "key", inner_steps=10 * options.steps, quorum=1,
+            model,
+            folder / "run.toml",
+            key=folder / "key",
+            inner_steps=10 * options.steps,
+            quorum=1,
             settings={"round": {"silence": 2.0}},
-        )  # fmt: skip
+        )
         with (
             bootstrap_peer(folder / "run.toml") as address,
             atoll.join(address, model, state=folder / "peer") as run,

@@ -111,12 +111,14 @@ def protocol_jobs(values: Any, into: Any, names: list[str]) -> Iterator[Job]:
         sizes = [codec.encoded_size(layout.size(i)) for i in range(layout.count)]
         buffers = [bytearray(size) for size in sizes]
         yield Job(
-            name, layout, sum(sizes),
+            name,
+            layout,
+            sum(sizes),
             lambda i, c=codec, b=buffers: c.encode(values[layout.span(i)], b[i]),  # type: ignore[misc]
             lambda i, c=codec, b=buffers: c.decode(b[i], layout.size(i), into[layout.span(i)]),  # type: ignore[misc]
             lambda i, c=codec, b=buffers: c.accumulate(b[i], 3.0, into[layout.span(i)]),  # type: ignore[misc]
             exact=True,
-        )  # fmt: skip
+        )
 
 
 def matrices(size: int) -> LowRankLayout:
@@ -144,9 +146,14 @@ def low_rank_job(values: Any, into: Any) -> Job:
     for i in range(layout.count):
         encode(i)
     return Job(
-        "lowrank", layout, sum(map(len, payloads)), encode, decode,
-        lambda i: codec.accumulate(payloads[i], 3.0, sums), exact=True,
-    )  # fmt: skip
+        "lowrank",
+        layout,
+        sum(map(len, payloads)),
+        encode,
+        decode,
+        lambda i: codec.accumulate(payloads[i], 3.0, sums),
+        exact=True,
+    )
 
 
 def torch_jobs(values: Any, into: Any, names: list[str], *, compiled: bool) -> Iterator[Job]:
@@ -282,10 +289,13 @@ def cuda_rows(options: argparse.Namespace) -> Iterator[Row]:
         theirs = b"".join(piece.cpu().numpy().tobytes() for piece in payloads)
         ours = b"".join(bytes(get_codec(name).encode(host[chunks.span(i)])) for i in range(chunks.count))
         yield row(
-            name, "torch", lambda x, name=name: codecs_torch.encode_rows(name, x.view(-1, CHUNK))[0],
-            lambda payload, name=name: codecs_torch.decode_rows(name, payload, CHUNK), lambda payload: [payload],
+            name,
+            "torch",
+            lambda x, name=name: codecs_torch.encode_rows(name, x.view(-1, CHUNK))[0],
+            lambda payload, name=name: codecs_torch.decode_rows(name, payload, CHUNK),
+            lambda payload: [payload],
             "yes" if theirs == ours else "no",
-        )  # fmt: skip
+        )
     yield row("none", "copy", lambda x: x, lambda x: x, lambda x: [x], "-")
     yield from noted("bitsandbytes", lambda: bitsandbytes_cuda_rows(row))
 
@@ -302,14 +312,21 @@ def bitsandbytes_cuda_rows(row: Callable[..., Row]) -> Iterator[Row]:
     code = torch.cat([linear, linear[-1:]])
     for title, block, levels in (("bnb 8-bit", 64, None), ("bnb 8-bit, linear", 64, code), ("bnb 8-bit", 4096, None)):
         yield row(
-            f"{title}, {block}", "bitsandbytes",
+            f"{title}, {block}",
+            "bitsandbytes",
             lambda x, block=block, levels=levels: functional.quantize_blockwise(x, code=levels, blocksize=block),
-            lambda pair: functional.dequantize_blockwise(*pair), lambda pair: [pair[0], pair[1].absmax], "-",
-        )  # fmt: skip
+            lambda pair: functional.dequantize_blockwise(*pair),
+            lambda pair: [pair[0], pair[1].absmax],
+            "-",
+        )
     yield row(
-        "bnb nf4, 64", "bitsandbytes", lambda x: functional.quantize_4bit(x, blocksize=64, quant_type="nf4"),
-        lambda pair: functional.dequantize_4bit(*pair), lambda pair: [pair[0], pair[1].absmax], "-",
-    )  # fmt: skip
+        "bnb nf4, 64",
+        "bitsandbytes",
+        lambda x: functional.quantize_4bit(x, blocksize=64, quant_type="nf4"),
+        lambda pair: functional.dequantize_4bit(*pair),
+        lambda pair: [pair[0], pair[1].absmax],
+        "-",
+    )
 
 
 def round_rows(names: list[str], elements: int, seconds: float, device: str) -> Iterator[Row]:
@@ -358,10 +375,13 @@ def round_rows(names: list[str], elements: int, seconds: float, device: str) -> 
             del new, out, shared
             memory.close()
             yield {
-                "codec": name, "implementation": "a round", "elements": elements,
+                "codec": name,
+                "implementation": "a round",
+                "elements": elements,
                 "shared memory": why or ("page-locked" if lock else "pageable"),
-                "round out": 4e-9 * elements / out_best, "commit": 4e-9 * elements / in_best,
-            }  # fmt: skip
+                "round out": 4e-9 * elements / out_best,
+                "commit": 4e-9 * elements / in_best,
+            }
 
 
 def noted(implementation: str, rows: Callable[[], Iterable[Row]]) -> Iterator[Row]:

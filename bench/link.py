@@ -65,10 +65,15 @@ def settings(links: list[float], rtt: float, options: argparse.Namespace) -> Row
 
     params = options.params or int(MILLIONS.get(min(links), 10) * 1e6)
     return {
-        "links": name_of(links), "rtt_ms": 1000 * rtt, "peers": len(links), "params": params, "codec": options.codec,
-        "chunk": options.chunk or suggested_chunk(params), "congestion": options.congestion,
+        "links": name_of(links),
+        "rtt_ms": 1000 * rtt,
+        "peers": len(links),
+        "params": params,
+        "codec": options.codec,
+        "chunk": options.chunk or suggested_chunk(params),
+        "congestion": options.congestion,
         "repeats": options.repeats,
-    }  # fmt: skip
+    }
 
 
 def measure(links: list[float], rtt: float, options: argparse.Namespace) -> list[Row]:
@@ -78,9 +83,13 @@ def measure(links: list[float], rtt: float, options: argparse.Namespace) -> list
     capacity = [mbit * 1e6 / 8 for mbit in links]
     with Network(links, rtt, options.congestion) as network:
         setup: dict[str, Any] = {
-            "peers": peers, "params": params, "codec": options.codec, "chunk": options.chunk,
-            "hosts": network.addresses, "namespaces": network.names,
-        }  # fmt: skip
+            "peers": peers,
+            "params": params,
+            "codec": options.codec,
+            "chunk": options.chunk,
+            "hosts": network.addresses,
+            "namespaces": network.names,
+        }
         with Crew(_peer.main, peers, setup) as crew:
             book = crew.greetings()
             measured = round_trip(network, 0, book[-1][1][0])
@@ -95,8 +104,11 @@ def measure(links: list[float], rtt: float, options: argparse.Namespace) -> list
             for repeat in range(options.repeats + 1):
                 if equal:
                     one = round(size / (peers - 1) / 2)
-                    for way, order in (("tcp", ("push_tcp", one, ports)), ("libp2p", ("push", one, BARE)),
-                                       ("streams", ("push", one, STREAMS))):  # fmt: skip
+                    for way, order in (
+                        ("tcp", ("push_tcp", one, ports)),
+                        ("libp2p", ("push", one, BARE)),
+                        ("streams", ("push", one, STREAMS)),
+                    ):
                         with Meter(pids) as meter:
                             spans = crew.ask(*order)
                         begin, end = min(begin for begin, _ in spans), max(end for _, end in spans)
@@ -125,11 +137,20 @@ def measure(links: list[float], rtt: float, options: argparse.Namespace) -> list
     rows = []
     for parts, done in rounds.items():
         median = sorted(done, key=lambda row: row["seconds"])[(len(done) - 1) // 2]
-        row = settings(links, rtt, options) | median | {
-            "measured_ms": 1000 * measured, "parts": parts, "millions": params / 1e6,
-            "contribution": contribution, "averages": averages, "all": [one["seconds"] for one in done],
-            "slowest": max(one["seconds"] for one in done), "ratio": (median["seconds"] - 2 * rtt) / median["ideal"],
-        }  # fmt: skip
+        row = (
+            settings(links, rtt, options)
+            | median
+            | {
+                "measured_ms": 1000 * measured,
+                "parts": parts,
+                "millions": params / 1e6,
+                "contribution": contribution,
+                "averages": averages,
+                "all": [one["seconds"] for one in done],
+                "slowest": max(one["seconds"] for one in done),
+                "ratio": (median["seconds"] - 2 * rtt) / median["ideal"],
+            }
+        )
         for way, seconds in alone.items():
             if seconds:
                 middle = statistics.median_low(seconds[1:])
@@ -159,12 +180,15 @@ def _row(
     ideal = max(least(parts.get(index, 0) / total) / (mbit * 1e6 / 8) for index, mbit in enumerate(links))
     seconds = max(answer["whole"] for answer in answers) - began
     return {
-        "span": (began, began + seconds), "ideal": ideal, "seconds": seconds, "wire_ratio": sum(wire) / ideal_bytes,
+        "span": (began, began + seconds),
+        "ideal": ideal,
+        "seconds": seconds,
+        "wire_ratio": sum(wire) / ideal_bytes,
         "busy": max(8 * carried / (1e6 * mbit * seconds) for carried, mbit in zip(wire, links, strict=True)),
         "commit_seconds": max(answer["committed"] for answer in answers) - began,
         "bytes_ratio": sent / ideal_bytes,
         "cpu": sum(answer["cpu"] + answer["daemon_cpu"] for answer in answers),
-    }  # fmt: skip
+    }
 
 
 def _default() -> str:
@@ -227,14 +251,26 @@ def main() -> int:
         write_rows(options.json, rows)
     print(table(shown, COLUMNS))
     print("\nwhere links were not full, in % of the ideal time:")
-    print(table(
-        [{"links": row["links"], "rtt_ms": row["rtt_ms"], "parts": row["parts"], "way": way}
-         | {when: 100 * seconds / row["ideal"] for when, seconds in zip(WHEN, row[key][:3], strict=True)}
-         | {"cores": 100 * row[key][3]}
-         for row in shown for way, key in WAYS.items() if key in row],
-        [("links", "Mbit/s", "s"), ("rtt_ms", "round trip ms", ".0f"), ("parts", "parts", "s"), ("way", "bytes", "s"),
-         *((when, when, ".1f") for when in WHEN), ("cores", "cores busy, %", ".0f")],
-    ))  # fmt: skip
+    print(
+        table(
+            [
+                {"links": row["links"], "rtt_ms": row["rtt_ms"], "parts": row["parts"], "way": way}
+                | {when: 100 * seconds / row["ideal"] for when, seconds in zip(WHEN, row[key][:3], strict=True)}
+                | {"cores": 100 * row[key][3]}
+                for row in shown
+                for way, key in WAYS.items()
+                if key in row
+            ],
+            [
+                ("links", "Mbit/s", "s"),
+                ("rtt_ms", "round trip ms", ".0f"),
+                ("parts", "parts", "s"),
+                ("way", "bytes", "s"),
+                *((when, when, ".1f") for when in WHEN),
+                ("cores", "cores busy, %", ".0f"),
+            ],
+        )
+    )
     return 0
 
 

@@ -211,10 +211,15 @@ def train(run: Run, seed: int, codec: str = "int8") -> Outcome:
     nodes = run.peers if run.is_divided else 0
     rules = {"robust": run.robust, "allowance": run.allowance, "minority": run.robust, "nodes": nodes}
     manifest = new_manifest(
-        model=MODEL, inner_steps=INNER_STEPS, batch=BATCH, max_group=run.max_group, state={"chunk": CHUNK},
+        model=MODEL,
+        inner_steps=INNER_STEPS,
+        batch=BATCH,
+        max_group=run.max_group,
+        state={"chunk": CHUNK},
         round=rules | {"strict": run.robust and run.is_strict},
-        outer={"group_scaling": run.scaling}, **options,
-    )  # fmt: skip
+        outer={"group_scaling": run.scaling},
+        **options,
+    )
     scenario = Scenario(peers=run.peers, speeds=run.speeds)
     tokens = run.peers * run.rounds * INNER_STEPS * BATCH * MODEL["context"]
     planned = job(Row(run.name, manifest, scenario), seed, tokens)

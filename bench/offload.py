@@ -77,10 +77,13 @@ def measure(folder: Path, arguments: argparse.Namespace) -> tuple[int, dict[str,
     """Run the nodes to the end. Return the number of parameters, the doctor's prediction and the meters."""
     model = {"preset": arguments.preset, "context": 32} | ({"layers": arguments.layers} if arguments.layers else {})
     manifest = new_manifest(
-        "offload", model=model, budget={"rounds": arguments.rounds}, outer=new_run("outer"),
+        "offload",
+        model=model,
+        budget={"rounds": arguments.rounds},
+        outer=new_run("outer"),
         inner={"optimizer": "adamw", "lr": 1e-4, "batch": 1},
         round=new_run("round") | {"inner_steps": 2, "quorum": 2, "silence": 30},
-    ).sign(Ed25519Signer.from_seed(bytes(32)))  # fmt: skip
+    ).sign(Ed25519Signer.from_seed(bytes(32)))
     (folder / "run.toml").write_text(manifest.to_toml())
     with contextlib.ExitStack() as stack:
 

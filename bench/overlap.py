@@ -153,9 +153,15 @@ class Idle(Island):
         return Snapshot(progress.steps, progress.tokens, progress.units, progress.leased)
 
     async def resume(
-        self, *, reload: bool, spent: float, outer_step: int, of: Snapshot | None = None, ahead: int | None = None,
+        self,
+        *,
+        reload: bool,
+        spent: float,
+        outer_step: int,
+        of: Snapshot | None = None,
+        ahead: int | None = None,
         until: int | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._used = 0 if spent else self._used
 
     async def snapshot(self, ahead: int, parts: Sequence[slice], until: int | None = None) -> Snapshot:
@@ -203,10 +209,19 @@ def run_of(options: Mapping[str, Any]) -> Manifest:
     from atoll.node.organiser.drafts.manifest_draft import new_manifest
 
     return new_manifest(
-        "overlap", preset="10m", model={"context": CONTEXT}, batch=BATCH, optimizer="adamw",
-        inner_steps=options["steps"], overlap=options["overlap"], fragments=options["fragments"],
-        codec=options["codec"], rounds=options["rounds"], quorum=2, state={"checkpoint_every": 1000},
-    )  # fmt: skip
+        "overlap",
+        preset="10m",
+        model={"context": CONTEXT},
+        batch=BATCH,
+        optimizer="adamw",
+        inner_steps=options["steps"],
+        overlap=options["overlap"],
+        fragments=options["fragments"],
+        codec=options["codec"],
+        rounds=options["rounds"],
+        quorum=2,
+        state={"checkpoint_every": 1000},
+    )
 
 
 async def _start_trainer(manifest: Manifest, options: dict[str, Any]) -> Watched:
@@ -217,10 +232,17 @@ async def _start_trainer(manifest: Manifest, options: dict[str, Any]) -> Watched
     if why:
         print(f"contributions are encoded on the host: {why}", file=sys.stderr, flush=True)
     trainer = await Watched.start(
-        ModelConfig.from_table(manifest.model), DataConfig.from_table(manifest.data),
-        InnerConfig.from_table(manifest.inner), options["steps"], options["rounds"], device=options["device"],
-        threads=1, overlap=True, fragments=options["fragments"], coding=coding,
-    )  # fmt: skip
+        ModelConfig.from_table(manifest.model),
+        DataConfig.from_table(manifest.data),
+        InnerConfig.from_table(manifest.inner),
+        options["steps"],
+        options["rounds"],
+        device=options["device"],
+        threads=1,
+        overlap=True,
+        fragments=options["fragments"],
+        coding=coding,
+    )
     assert isinstance(trainer, Watched)
     trainer.watch_commits()
     if options["bind"]:
@@ -251,10 +273,14 @@ async def _peer(connection: Connection, index: int, options: dict[str, Any]) -> 
         folder = Path(name)
         signer = load_or_create_identity(folder / "key")
         transport = await HivemindTransport.create(
-            identity_path=folder / "key", run_id=manifest.run_id, seeds=options["seeds"],
-            validator=RecordGate(manifest.run_id, signer), listen=[f"/ip4/{options['hosts'][index]}/tcp/0"],
-            threads=2, require_seed=False,
-        )  # fmt: skip
+            identity_path=folder / "key",
+            run_id=manifest.run_id,
+            seeds=options["seeds"],
+            validator=RecordGate(manifest.run_id, signer),
+            listen=[f"/ip4/{options['hosts'][index]}/tcp/0"],
+            threads=2,
+            require_seed=False,
+        )
         if index and transport.daemon_pid:
             give_way(transport.daemon_pid)
         connection.send((True, [f"{address}/p2p/{transport.peer_id}" for address in transport.addresses()]))
@@ -274,9 +300,15 @@ async def _peer(connection: Connection, index: int, options: dict[str, Any]) -> 
                 print(f"peer {index}: {event} {fields}", file=sys.stderr, flush=True)
 
         peer = Peer(
-            transport=transport, signer=signer, manifest=manifest, store=store, events=events, island=island,
-            theta0=lambda: theta0(model.seed, tensor_specs(model)), linger=5.0,
-        )  # fmt: skip
+            transport=transport,
+            signer=signer,
+            manifest=manifest,
+            store=store,
+            events=events,
+            island=island,
+            theta0=lambda: theta0(model.seed, tensor_specs(model)),
+            linger=5.0,
+        )
         order, addresses = await asyncio.to_thread(connection.recv)
         assert order == "run"
         watching = asyncio.create_task(island.watch_steps()) if isinstance(island, Watched) else None
@@ -390,12 +422,18 @@ def measure(mbit: float, options: argparse.Namespace) -> Row:
     with ExitStack() as stack:
         network = stack.enter_context(Network([mbit] * 2, 0.0)) if mbit else None
         setup: dict[str, Any] = {
-            "steps": options.steps, "overlap": options.overlap, "rounds": options.rounds, "codec": options.codec,
-            "fragments": options.fragments, "hosts": network.addresses if network else ["127.0.0.1"] * 2, "seeds": [],
+            "steps": options.steps,
+            "overlap": options.overlap,
+            "rounds": options.rounds,
+            "codec": options.codec,
+            "fragments": options.fragments,
+            "hosts": network.addresses if network else ["127.0.0.1"] * 2,
+            "seeds": [],
             "namespaces": network.names if network else [],
             "bind": [] if options.free or len(_cores()) < 2 else _cores(),
-            "device": options.device, "encode": options.encode,
-        }  # fmt: skip
+            "device": options.device,
+            "encode": options.encode,
+        }
         crew = stack.enter_context(Crew(peer_main, 2, setup))
         greetings = crew.greetings()
         patience = 600.0
@@ -411,11 +449,21 @@ def together(mbit: float, windows: Sequence[Row], options: argparse.Namespace) -
     """The row of several windows; they stand in it."""
     first = windows[0]
     row: Row = {
-        "mbit": mbit or None, "codec": options.codec, "fragments": options.fragments, "steps": options.steps,
-        "overlap": options.overlap, "asked_rounds": options.rounds, "encode": options.encode, "free": options.free,
-        "windows": len(windows), "each": list(windows), "device": first["device"],
-        "params": first["params"], "millions": first["params"] / 1e6, "chunk": first["chunk"],
-    }  # fmt: skip
+        "mbit": mbit or None,
+        "codec": options.codec,
+        "fragments": options.fragments,
+        "steps": options.steps,
+        "overlap": options.overlap,
+        "asked_rounds": options.rounds,
+        "encode": options.encode,
+        "free": options.free,
+        "windows": len(windows),
+        "each": list(windows),
+        "device": first["device"],
+        "params": first["params"],
+        "millions": first["params"] / 1e6,
+        "chunk": first["chunk"],
+    }
     for key, value in first.items():
         if key not in row and isinstance(value, int | float):
             row[key] = statistics.median_low([window[key] for window in windows if window[key] is not None])

@@ -39,9 +39,13 @@ class Run:
 
     def __init__(self, here: Any, rounds: int, inner_steps: int) -> None:
         self.manifest = new_manifest(
-            model=harness.MODEL, batch=BATCH, rounds=rounds, round={"inner_steps": inner_steps, "silence": SILENCE},
-            access={"steerable": True}, state={"checkpoint_every": 1000},
-        ).sign(harness.OWNER)  # fmt: skip
+            model=harness.MODEL,
+            batch=BATCH,
+            rounds=rounds,
+            round={"inner_steps": inner_steps, "silence": SILENCE},
+            access={"steerable": True},
+            state={"checkpoint_every": 1000},
+        ).sign(harness.OWNER)
         self._here, self._key = here, here.folder / "owner.key"
         self._key.write_bytes(harness.OWNER.marshal())
         self._key.chmod(0o600)
@@ -52,9 +56,12 @@ class Run:
         """Run ``atoll run`` and return its JSON."""
         words = ["run", command, self._swarm.address, "--key", str(self._key), "--yes", "--json", "--wait", "0"]
         done = subprocess.run(
-            [sys.executable, "-m", "atoll", *words, *arguments], env=self._here.environment(), capture_output=True,
-            text=True, check=False,
-        )  # fmt: skip
+            [sys.executable, "-m", "atoll", *words, *arguments],
+            env=self._here.environment(),
+            capture_output=True,
+            text=True,
+            check=False,
+        )
         if done.returncode:
             sys.exit(done.stderr)
         return dict(json.loads(done.stdout))

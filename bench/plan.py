@@ -42,16 +42,31 @@ COLUMNS = [
 
 
 def _row(case: str, figure: str, predicted: float, measured: float) -> Row:
-    return {"case": case, "figure": figure, "predicted": predicted, "measured": measured,
-            "error": predicted / measured - 1}  # fmt: skip
+    return {
+        "case": case,
+        "figure": figure,
+        "predicted": predicted,
+        "measured": measured,
+        "error": predicted / measured - 1,
+    }
 
 
 def links(folder: Path, seconds: float) -> Iterator[Row]:
     for number, (setting, mbit, rtt) in enumerate(LINKS):
         options = argparse.Namespace(
-            seconds=seconds, mbit=mbit, rtt=rtt, peers=3, preset="tiny", context=128, batch=2, steps=32, lr=1e-3,
-            fragments=2, overlap=8, congestion="",
-        )  # fmt: skip
+            seconds=seconds,
+            mbit=mbit,
+            rtt=rtt,
+            peers=3,
+            preset="tiny",
+            context=128,
+            batch=2,
+            steps=32,
+            lr=1e-3,
+            fragments=2,
+            overlap=8,
+            congestion="",
+        )
         found = utilisation.measure(setting, options, folder / str(number))
         machine = Machine(options.peers, GPUS["cpu"], 1, mbit * 1e6 / 8, mbit * 1e6 / 8)
         step = found["trained"] * found["seconds"] * options.peers * options.batch * options.context / found["tokens"]
@@ -70,10 +85,21 @@ def churn(folder: Path, seeds: int) -> Iterator[Row]:
     for number, (overlap, every, back) in enumerate(CHURN):
         results = folder / f"{number}.jsonl"
         options = {
-            "peers": peers, "inner-steps": steps, "params": parameters, "bandwidth": rate, "latency": latency,
-            "overlap": overlap, "every": every, "back": back, "keep": 0, "faults": "power", "hours": 0.5,
-            "seeds": f"1..{seeds}", "json": results, "protocol": 1,
-        }  # fmt: skip
+            "peers": peers,
+            "inner-steps": steps,
+            "params": parameters,
+            "bandwidth": rate,
+            "latency": latency,
+            "overlap": overlap,
+            "every": every,
+            "back": back,
+            "keep": 0,
+            "faults": "power",
+            "hours": 0.5,
+            "seeds": f"1..{seeds}",
+            "json": results,
+            "protocol": 1,
+        }
         command = [sys.executable, "-m", "tests.churn", *(f"--{name}={value}" for name, value in options.items())]
         subprocess.run(command, stdout=sys.stderr, check=True)
         found = [json.loads(line) for line in results.read_text().splitlines()]
@@ -81,9 +107,15 @@ def churn(folder: Path, seeds: int) -> Iterator[Row]:
         # The simulation skips a failure while half of the peers are away, so the rate is taken from what happened.
         mtbf = peers * sum(row["seconds"] for row in found) / failures - back
         job = Job(
-            replace(ModelShape.from_parameters(parameters), context=8), (Machine(peers, GPUS["cpu"], 1, rate, rate),),
-            10**9, rtt=2 * latency, step_time=1.0, mtbf=mtbf, downtime=back, startup=0.0,
-        )  # fmt: skip
+            replace(ModelShape.from_parameters(parameters), context=8),
+            (Machine(peers, GPUS["cpu"], 1, rate, rate),),
+            10**9,
+            rtt=2 * latency,
+            step_time=1.0,
+            mtbf=mtbf,
+            downtime=back,
+            startup=0.0,
+        )
         plan = predict(job, Settings(1, steps, overlap=overlap))
         case = f"overlap {overlap}, up {mtbf:.0f} s, away {back:.0f} s"
         yield _row(case, "goodput", plan.goodput, statistics.fmean(row["goodput"] for row in found))

@@ -111,9 +111,14 @@ class Atoll:
     def __init__(self, peers: int, params: int, codec: str, options: argparse.Namespace) -> None:
         self._peers = peers
         setup = {
-            "peers": peers, "params": params, "codec": codec, "chunk": options.chunk, "hosts": [LOOPBACK] * peers,
-            "profile": options.profile, "round": MERGING[options.merging],
-        }  # fmt: skip
+            "peers": peers,
+            "params": params,
+            "codec": codec,
+            "chunk": options.chunk,
+            "hosts": [LOOPBACK] * peers,
+            "profile": options.profile,
+            "round": MERGING[options.merging],
+        }
         self._crew = Crew(_peer.main, peers, setup)
         self.alone: dict[str, list[float]] = {BARE: [], STREAMS: []}
         """Seconds of as many bytes alone."""
@@ -162,11 +167,12 @@ class Atoll:
         row = {
             "seconds": max(answer["whole"] for answer in answers) - began,
             "commit_seconds": max(answer["committed"] for answer in answers) - began,
-            "sent": sum(self._crew.ask("sent")), "cpu": sum(answer["cpu"] for answer in answers),
+            "sent": sum(self._crew.ask("sent")),
+            "cpu": sum(answer["cpu"] for answer in answers),
             "daemon_cpu": sum(answer["daemon_cpu"] for answer in answers),
             "loop_cpu": sum(answer["loop_cpu"] for answer in answers),
             "identical": len({answer["commit"] for answer in answers}) == 1,
-        }  # fmt: skip
+        }
         spans = self._crew.ask("decode")
         self._crew.ask("reset")
         return row | {"decode_seconds": max(end for _, end in spans) - min(begin for begin, _ in spans)}
@@ -181,24 +187,39 @@ class Atoll:
         alone = {over: statistics.median_low(seconds) for over, seconds in self.alone.items()}
         most = max(self.memory)
         rows: list[Row] = [
-            {"system": name, "seconds": alone[over], "all": self.alone[over],
-             "mb_per_s": self.ideal / 1e6 / alone[over], "times_libp2p": alone[over] / alone[BARE]}
+            {
+                "system": name,
+                "seconds": alone[over],
+                "all": self.alone[over],
+                "mb_per_s": self.ideal / 1e6 / alone[over],
+                "times_libp2p": alone[over] / alone[BARE],
+            }
             for name, over in (("libp2p", BARE), ("streams", STREAMS))
-        ]  # fmt: skip
-        rows.append({
-            "system": "atoll", "seconds": median["seconds"], "commit_seconds": median["commit_seconds"],
-            "all": [r["seconds"] for r in self.rounds], "contribution": self.contribution, "averages": self.averages,
-            "decode_seconds": statistics.median_low(r["decode_seconds"] for r in self.rounds),
-            "apply_seconds": max(answer["seconds"] for answer in applied),
-            "mb_per_s": self.ideal / 1e6 / median["seconds"],
-            "bytes_ratio": max(r["sent"] for r in self.rounds) / self.ideal,
-            "memory_mb": most / 1e6, "memory_ratio": max(0, most - (64 << 20)) / self.contribution,
-            "apply_memory_mb": apply_memory / 1e6, "all_memory": self.memory,
-            "error": judged["error"],
-            "identical": judged["identical"] if all(r["identical"] for r in self.rounds) else "NO",
-            "times_libp2p": median["seconds"] / alone[BARE], "cpu": median["cpu"],
-            "daemon_cpu": median["daemon_cpu"], "loop_cpu": median["loop_cpu"],
-        })  # fmt: skip
+        ]
+        rows.append(
+            {
+                "system": "atoll",
+                "seconds": median["seconds"],
+                "commit_seconds": median["commit_seconds"],
+                "all": [r["seconds"] for r in self.rounds],
+                "contribution": self.contribution,
+                "averages": self.averages,
+                "decode_seconds": statistics.median_low(r["decode_seconds"] for r in self.rounds),
+                "apply_seconds": max(answer["seconds"] for answer in applied),
+                "mb_per_s": self.ideal / 1e6 / median["seconds"],
+                "bytes_ratio": max(r["sent"] for r in self.rounds) / self.ideal,
+                "memory_mb": most / 1e6,
+                "memory_ratio": max(0, most - (64 << 20)) / self.contribution,
+                "apply_memory_mb": apply_memory / 1e6,
+                "all_memory": self.memory,
+                "error": judged["error"],
+                "identical": judged["identical"] if all(r["identical"] for r in self.rounds) else "NO",
+                "times_libp2p": median["seconds"] / alone[BARE],
+                "cpu": median["cpu"],
+                "daemon_cpu": median["daemon_cpu"],
+                "loop_cpu": median["loop_cpu"],
+            }
+        )
         if self.means:
             pairs = zip(self.rounds, self.means, strict=True)
             rows[-1]["times_mean"] = statistics.median(_whole(own) / _whole(mean) for own, mean in pairs)
@@ -229,9 +250,11 @@ def hivemind_peer(connection: Connection, index: int, peers: int, params: int, c
     from hivemind.p2p import P2P
 
     codec = {
-        "none": compression_of.NoCompression, "float16": compression_of.Float16Compression,
-        "uniform8": compression_of.Uniform8BitQuantization, "blockwise": compression_of.BlockwiseQuantization,
-    }[compression]()  # fmt: skip
+        "none": compression_of.NoCompression,
+        "float16": compression_of.Float16Compression,
+        "uniform8": compression_of.Uniform8BitQuantization,
+        "blockwise": compression_of.BlockwiseQuantization,
+    }[compression]()
     mp.set_start_method("fork", force=True)  # hivemind cannot be started in any other way
     span = mp.Array("d", 2)
 
@@ -257,11 +280,23 @@ def hivemind_peer(connection: Connection, index: int, peers: int, params: int, c
                 gaussian(index, 0, tensor.numpy())
                 release_freed_memory()
                 averager = Timed(
-                    [tensor], dht, prefix="bench", target_group_size=peers, min_group_size=peers, start=True,
-                    compression=codec, min_matchmaking_time=4.0, request_timeout=3.0, allreduce_timeout=240.0,
-                    next_chunk_timeout=60.0, sender_timeout=60.0, reducer_timeout=120.0, bandwidth=1e8,
-                    min_vector_size=0, allow_state_sharing=False,
-                )  # fmt: skip
+                    [tensor],
+                    dht,
+                    prefix="bench",
+                    target_group_size=peers,
+                    min_group_size=peers,
+                    start=True,
+                    compression=codec,
+                    min_matchmaking_time=4.0,
+                    request_timeout=3.0,
+                    allreduce_timeout=240.0,
+                    next_chunk_timeout=60.0,
+                    sender_timeout=60.0,
+                    reducer_timeout=120.0,
+                    bandwidth=1e8,
+                    min_vector_size=0,
+                    allow_state_sharing=False,
+                )
                 answer = [*descendants(os.getpid())]
             elif order == "refill":
                 with averager.get_tensors() as tensors:
@@ -325,9 +360,13 @@ class Hivemind:
 
     def judge(self) -> Row:
         return {
-            "system": self._system, "seconds": statistics.median_low(self.seconds), "all": self.seconds,
-            "memory_mb": max(self.memory) / 1e6, "cpu": self.used, **accuracy(self._crew.ask("judge")),
-        }  # fmt: skip
+            "system": self._system,
+            "seconds": statistics.median_low(self.seconds),
+            "all": self.seconds,
+            "memory_mb": max(self.memory) / 1e6,
+            "cpu": self.used,
+            **accuracy(self._crew.ask("judge")),
+        }
 
 
 # The table
@@ -377,8 +416,14 @@ def measure(peers: int, params: int, codec: str, options: argparse.Namespace, do
     assert mine is not None
 
     def add_compared(row: Row) -> None:
-        add(row | {"turns": "no", "speedup": row["seconds"] / _whole(mine),
-                   "speedup_chunks": row["seconds"] / mine["seconds"]})  # fmt: skip
+        add(
+            row
+            | {
+                "turns": "no",
+                "speedup": row["seconds"] / _whole(mine),
+                "speedup_chunks": row["seconds"] / mine["seconds"],
+            }
+        )
 
     for compression in missing:
         if not room("hivemind"):
@@ -401,9 +446,16 @@ def measure(peers: int, params: int, codec: str, options: argparse.Namespace, do
 
 
 def _in_turns(
-    peers: int, params: int, codec: str, options: argparse.Namespace, missing: list[str],
-    room: Callable[..., bool], skip: Callable[[str, str], None], add: Callable[[Row], None], new: bool,
-) -> list[str]:  # fmt: skip
+    peers: int,
+    params: int,
+    codec: str,
+    options: argparse.Namespace,
+    missing: list[str],
+    room: Callable[..., bool],
+    skip: Callable[[str, str], None],
+    add: Callable[[Row], None],
+    new: bool,
+) -> list[str]:
     """atoll, and hivemind's averager with one codec after another beside it. new: whether atoll's own rows are wanted.
     Answers the codecs for which there was no room."""
     left, rows = [], []
@@ -427,12 +479,19 @@ def _in_turns(
             beside = ours.rounds[first:]
             to_chunks = [their / own["seconds"] for their, own in zip(theirs.seconds, beside, strict=True)]
             ratios = [their / _whole(own) for their, own in zip(theirs.seconds, beside, strict=True)]
-            rows.append(row | {
-                "turns": "yes", "atoll_beside": [own["seconds"] for own in beside], "ratios": ratios,
-                "speedup": statistics.median(ratios), "speedup_least": min(ratios), "speedup_most": max(ratios),
-                "speedup_chunks": statistics.median(to_chunks),
-                "memory_share": max(ours.memory[first:]) / 1e6 / row["memory_mb"],
-            })  # fmt: skip
+            rows.append(
+                row
+                | {
+                    "turns": "yes",
+                    "atoll_beside": [own["seconds"] for own in beside],
+                    "ratios": ratios,
+                    "speedup": statistics.median(ratios),
+                    "speedup_least": min(ratios),
+                    "speedup_most": max(ratios),
+                    "speedup_chunks": statistics.median(to_chunks),
+                    "memory_share": max(ours.memory[first:]) / 1e6 / row["memory_mb"],
+                }
+            )
         while len(ours.rounds) < options.repeats:
             ours.push()
             ours.round()

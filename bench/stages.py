@@ -99,9 +99,14 @@ def simulated_step(model: Model, latency: float, rate: float) -> float:
     )
     scaled = rate * SIMULATED_TOKENS / model.tokens
     run = lanes.StagedRun(
-        manifest, shape=StepShape(model.micro_batches, 1, SIMULATED_TOKENS, model.width, 2),
-        pass_seconds=model.tokens / model.speed, latency=latency, upload=scaled, download=scaled, piece=1 << 14,
-    )  # fmt: skip
+        manifest,
+        shape=StepShape(model.micro_batches, 1, SIMULATED_TOKENS, model.width, 2),
+        pass_seconds=model.tokens / model.speed,
+        latency=latency,
+        upload=scaled,
+        download=scaled,
+        piece=1 << 14,
+    )
 
     async def main() -> None:
         run.add_lanes(1)
@@ -121,14 +126,25 @@ def simulated_boxes(job: Job) -> float:
     parameters = job.shape.trained / settings.stages * shrunk * BOX_STEPS / settings.inner_steps
     replicas, seconds = boxes.count * boxes.gpus // settings.stages, stage_seconds(job, settings, boxes)
     manifest = lanes.staged_manifest(
-        settings.stages, quorum=replicas, inner_steps=BOX_STEPS, silence=20.0, batch=settings.batch, protocol=4,
-        parameters=round(parameters), stages={"activations": "int8"}, codec={"name": settings.codec},
-    )  # fmt: skip
+        settings.stages,
+        quorum=replicas,
+        inner_steps=BOX_STEPS,
+        silence=20.0,
+        batch=settings.batch,
+        protocol=4,
+        parameters=round(parameters),
+        stages={"activations": "int8"},
+        codec={"name": settings.codec},
+    )
     rate = boxes.up / LINK_OVERHEAD * shrunk
     run = lanes.StagedRun(
-        manifest, shape=StepShape(settings.batch, 1, BOX_TOKENS, job.shape.width, 2), pass_seconds=1.0,
-        latency=job.rtt / 2, upload=rate, download=rate,
-    )  # fmt: skip
+        manifest,
+        shape=StepShape(settings.batch, 1, BOX_TOKENS, job.shape.width, 2),
+        pass_seconds=1.0,
+        latency=job.rtt / 2,
+        upload=rate,
+        download=rate,
+    )
     computed: list[tuple[float, float]] = []
 
     def on_pass(compute: Any, kind: str, index: int) -> None:
@@ -250,9 +266,14 @@ def real_step(manifest: Manifest, network: Network | None = None) -> float:
 def link(options: argparse.Namespace) -> bool:
     count, context = 16, 128
     manifest = new_manifest(
-        preset="10m", model={"context": context}, optimizer="adamw", batch=count, quorum=1, stages={"count": 2},
+        preset="10m",
+        model={"context": context},
+        optimizer="adamw",
+        batch=count,
+        quorum=1,
+        stages={"count": 2},
         round={"silence": 2.0},
-    )  # fmt: skip
+    )
     seconds = real_step(manifest) / (count + 1)
     frame = payload_size("int8", context * int(manifest.model["width"]))
     rate = 2 * frame / seconds
@@ -269,9 +290,14 @@ def link(options: argparse.Namespace) -> bool:
 def peak_memory(model: dict[str, Any], stages: int, cap: float = float("inf")) -> int:
     """Train two outer steps, and return the peak memory of the largest node. Exits if one exceeds ``cap``."""
     manifest = new_manifest(
-        model=model | {"context": 128}, optimizer="adamw", inner_steps=1, rounds=2, quorum=1, stages={"count": stages},
+        model=model | {"context": 128},
+        optimizer="adamw",
+        inner_steps=1,
+        rounds=2,
+        quorum=1,
+        stages={"count": stages},
         round={"silence": 3.0},
-    )  # fmt: skip
+    )
     peak = 0
     with real_lane(manifest) as nodes:
 

@@ -123,8 +123,9 @@ class Swarm:
         """The bootstrap peer in the last namespace, nodes in the others."""
         file = self.folder / "address"
         host = len(self.network.names) - 1
-        bootstrap = self._child("bootstrap", host, "bootstrap", "--manifest", str(self.folder / "run.toml"),
-                                "--address-file", str(file))  # fmt: skip
+        bootstrap = self._child(
+            "bootstrap", host, "bootstrap", "--manifest", str(self.folder / "run.toml"), "--address-file", str(file)
+        )
         deadline = time.monotonic() + START_PATIENCE
         while not file.exists():
             self._look([bootstrap], deadline)
@@ -197,12 +198,21 @@ def asked(setting: str, options: argparse.Namespace) -> Row:
     """What a row is measured with: the part of it by which it is found again, and beside which others may stand."""
     several = setting == "overlapped"
     return {
-        "setting": setting, "codec": "int4" if several else "float16", "fragments": options.fragments if several else 1,
-        "overlap": options.overlap if several else 0, "mbit": options.mbit, "rtt_ms": options.rtt,
-        "peers": options.peers, "congestion": options.congestion, "preset": options.preset,
-        "inner_steps": options.steps, "batch": options.batch, "context": options.context, "lr": options.lr,
+        "setting": setting,
+        "codec": "int4" if several else "float16",
+        "fragments": options.fragments if several else 1,
+        "overlap": options.overlap if several else 0,
+        "mbit": options.mbit,
+        "rtt_ms": options.rtt,
+        "peers": options.peers,
+        "congestion": options.congestion,
+        "preset": options.preset,
+        "inner_steps": options.steps,
+        "batch": options.batch,
+        "context": options.context,
+        "lr": options.lr,
         "asked_seconds": options.seconds,
-    }  # fmt: skip
+    }
 
 
 def found(rows: list[Row], wanted: Row) -> Row | None:
@@ -224,10 +234,20 @@ def run_of(setting: str, options: argparse.Namespace) -> Manifest:
     codec, parts = row["codec"], row["fragments"]
     several = {"fragments": parts, "overlap": row["overlap"]} if setting == "overlapped" else {}
     return new_manifest(
-        f"utilisation-{setting}", preset=options.preset, model={"context": options.context}, batch=options.batch,
-        optimizer="adamw", lr=options.lr, inner={"final_lr": 1.0, "warmup": 1 / ROUNDS}, inner_steps=options.steps,
-        quorum=options.peers, codec=codec, rounds=ROUNDS, state={"checkpoint_every": parts}, **several,
-    )  # fmt: skip
+        f"utilisation-{setting}",
+        preset=options.preset,
+        model={"context": options.context},
+        batch=options.batch,
+        optimizer="adamw",
+        lr=options.lr,
+        inner={"final_lr": 1.0, "warmup": 1 / ROUNDS},
+        inner_steps=options.steps,
+        quorum=options.peers,
+        codec=codec,
+        rounds=ROUNDS,
+        state={"checkpoint_every": parts},
+        **several,
+    )
 
 
 def measure(setting: str, options: argparse.Namespace, folder: Path) -> Row:
@@ -252,12 +272,20 @@ def measure(setting: str, options: argparse.Namespace, folder: Path) -> Row:
         swarm.stop()
     step, curve = _scores(manifest, swarm, began, ended)
     seconds = ended - began
-    return row | curve | {
-        "measured_ms": 1000 * swarm.round_trip, "millions": manifest.state.parameters / 1e6,
-        "wire_mb": statistics.fmean(wire) / 1e6, "load": load, "cores": os.cpu_count(), "last_step": step,
-        "rounds": row["outer_steps"] / row["fragments"],
-        "busy": statistics.fmean(wire) * 8 / (options.mbit * 1e6 * seconds),
-    }  # fmt: skip
+    return (
+        row
+        | curve
+        | {
+            "measured_ms": 1000 * swarm.round_trip,
+            "millions": manifest.state.parameters / 1e6,
+            "wire_mb": statistics.fmean(wire) / 1e6,
+            "load": load,
+            "cores": os.cpu_count(),
+            "last_step": step,
+            "rounds": row["outer_steps"] / row["fragments"],
+            "busy": statistics.fmean(wire) * 8 / (options.mbit * 1e6 * seconds),
+        }
+    )
 
 
 def _row(swarm: Swarm, began: float, ended: float) -> Row:
@@ -271,15 +299,19 @@ def _row(swarm: Swarm, began: float, ended: float) -> Row:
     if unequal := [commit for commit, found in digests.items() if len(found) > 1]:
         raise Failed(f"the nodes' digests differ after {', '.join(unequal)}")
     return {
-        "seconds": commits[-1]["t"] - began, "nodes": shares,
+        "seconds": commits[-1]["t"] - began,
+        "nodes": shares,
         **{name: statistics.fmean(share[name] for share in shares) for name in shares[0]},
-        "least": min(share["trained"] for share in shares), "outer_steps": commits[-1]["outer_step"],
-        "commits": len(commits), "tokens": commits[-1]["tokens"], "voids": max(a.voids for a in swarm.accounts),
+        "least": min(share["trained"] for share in shares),
+        "outer_steps": commits[-1]["outer_step"],
+        "commits": len(commits),
+        "tokens": commits[-1]["tokens"],
+        "voids": max(a.voids for a in swarm.accounts),
         "members": statistics.fmean(len(commit["members"]) for commit in commits),
         "round_seconds": statistics.median(seconds) if seconds else None,
         "step_ms": 1000 * statistics.fmean(account.progress["step_time"] for account in swarm.accounts),
         "sent_mb": statistics.fmean(account.progress["bytes_sent"] for account in swarm.accounts) / 1e6,
-    }  # fmt: skip
+    }
 
 
 def _scores(manifest: Any, swarm: Swarm, began: float, ended: float) -> tuple[int, Row]:

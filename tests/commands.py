@@ -23,10 +23,12 @@ def add_faults(parser: argparse.ArgumentParser, usual: Sequence[str], named: Seq
         return found
 
     parser.add_argument(
-        "--faults", type=kinds, default=list(usual),
+        "--faults",
+        type=kinds,
+        default=list(usual),
         help=f"comma-separated kinds, empty for none: {','.join(usual)} (or all, for these); and, only when named: "
         f"{','.join(named)}",
-    )  # fmt: skip
+    )
 
 
 def run_command(main: Callable[[], int]) -> NoReturn:

@@ -35,9 +35,12 @@ settings.load_profile("busy")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
-        "--luck", type=int, default=0, metavar="N",
+        "--luck",
+        type=int,
+        default=0,
+        metavar="N",
         help="change the seed of every simulated network, to find tests that pass only with one seed",
-    )  # fmt: skip
+    )
     parser.addoption("--cold", action="store_true", help="start every process afresh, and none as a fork")
 
 

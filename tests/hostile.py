@@ -820,9 +820,12 @@ CONSTANTS = (constant, constant_average)
 
 
 def verdict(
-    case: Case, attack: Attack, ids: Mapping[str, str], refused: Sequence[tuple[str, Mapping[str, Any]]],
+    case: Case,
+    attack: Attack,
+    ids: Mapping[str, str],
+    refused: Sequence[tuple[str, Mapping[str, Any]]],
     commit: Commit,
-) -> list[str]:  # fmt: skip
+) -> list[str]:
     """What is wrong with how the honest came out of a round: sentences, none when all is well.
 
     ids: peer id by name. refused: (name, fields) of the ``refused`` events of that time.
@@ -834,10 +837,13 @@ def verdict(
         if name in HONEST and fields["peer"] != ids[HOSTILE]:
             wrong.append(f"{name} blames the honest {fields}")
     named = [
-        name for name, fields in refused
-        if name in HONEST and fields["peer"] == ids[HOSTILE] and fields["fault"] == case.fault
+        name
+        for name, fields in refused
+        if name in HONEST
+        and fields["peer"] == ids[HOSTILE]
+        and fields["fault"] == case.fault
         and re.search(case.reason, fields["reason"])
-    ]  # fmt: skip
+    ]
     if not case.reason and any(name in HONEST for name, _ in refused):
         wrong.append(f"nothing is wrong with it, and it is refused: {refused}")
     reducers = {part.reducer for part in seal.parts}

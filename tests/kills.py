@@ -72,9 +72,10 @@ class Calm:
 
     def span(self, phase: str) -> tuple[float, float]:
         return {
-            "training": (self.before, self.freeze), "entering": (self.freeze, self.seal),
+            "training": (self.before, self.freeze),
+            "entering": (self.freeze, self.seal),
             "averaging": (self.seal, self.commit),
-        }[phase]  # fmt: skip
+        }[phase]
 
 
 @dataclass(frozen=True)
@@ -101,13 +102,18 @@ class _Watched:
 
     def __init__(self, setting: Setting) -> None:
         run = manifest(
-            parameters=setting.parameters, round={"inner_steps": INNER_STEPS, "silence": setting.silence},
-            state={"chunk": 2048}, budget={"rounds": ROUND + 3},
-        )  # fmt: skip
+            parameters=setting.parameters,
+            round={"inner_steps": INNER_STEPS, "silence": setting.silence},
+            state={"chunk": 2048},
+            budget={"rounds": ROUND + 3},
+        )
         self.swarm = Swarm(
-            run, seed=setting.seed, latency=setting.latency, bandwidth=setting.bandwidth,
+            run,
+            seed=setting.seed,
+            latency=setting.latency,
+            bandwidth=setting.bandwidth,
             steps={f"p{i}": STEP_TIME for i in range(setting.peers)},
-        )  # fmt: skip
+        )
         self.names = [f"p{i}" for i in range(setting.peers)]
         self.freezes: list[float] = []
         for name in self.names:
@@ -156,10 +162,14 @@ def calm(setting: Setting) -> Calm:
     sealed_at, fields = seal[0]
     coordinator = str(fields["coordinator"])
     return Calm(
-        before, min(at for at in watched.freezes if at > before), sealed_at, commit, swarm.name_of(coordinator),
+        before,
+        min(at for at in watched.freezes if at > before),
+        sealed_at,
+        commit,
+        swarm.name_of(coordinator),
         tuple(swarm.name_of(member) for member in fields["members"] if member != coordinator),
         float(fields["deadline"]),
-    )  # fmt: skip
+    )
 
 
 def death(setting: Setting, quiet: Calm, phase: str, kind: str, victim: str, at: float) -> Death:

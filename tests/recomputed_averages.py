@@ -157,9 +157,14 @@ class Means:
             yield f"states {member.steps} steps, and had frozen {mine.stated.steps}"
 
     def _chunk(
-        self, commit: Commit, index: int, chunk: bytes, payloads: dict[int, bytes], order: list[int] | None,
+        self,
+        commit: Commit,
+        index: int,
+        chunk: bytes,
+        payloads: dict[int, bytes],
+        order: list[int] | None,
         found: Found,
-    ) -> Iterator[str]:  # fmt: skip
+    ) -> Iterator[str]:
         inside = list(payloads)
         if self._manifest.round.is_checked:
             chunk = bytes([chunk[0] - ATTESTED]) + chunk[1 : detach(chunk)[0]]

@@ -66,18 +66,29 @@ class Measured:
 
 
 def measure(
-    tau: int, *, fragments: int = 3, inner_steps: int = 21, peers: int = 3, rounds: int = 12, latency: float = 0.3,
-    bandwidth: float = float("inf"), parameters: int = 1200, seed: int = 0,
-) -> Measured:  # fmt: skip
+    tau: int,
+    *,
+    fragments: int = 3,
+    inner_steps: int = 21,
+    peers: int = 3,
+    rounds: int = 12,
+    latency: float = 0.3,
+    bandwidth: float = float("inf"),
+    parameters: int = 1200,
+    seed: int = 0,
+) -> Measured:
     """Run a swarm whose inner steps take 0.1 s each. tau: the overlap. latency: seconds one way. bandwidth: bytes per
     second of each peer, up and down. parameters: of the model, a multiple of the fragments."""
     layers = [[parameters // fragments]] * fragments
     rules = {"inner_steps": inner_steps, "fragments": fragments, "overlap": tau}
     chunk = 1 << max(parameters // 64, 64).bit_length() - 1
     run = manifest(
-        parameters=parameters, round=rules, state={"layers": layers, "chunk": chunk}, budget={"rounds": rounds},
+        parameters=parameters,
+        round=rules,
+        state={"layers": layers, "chunk": chunk},
+        budget={"rounds": rounds},
         codec={"name": "float32"},
-    )  # fmt: skip
+    )
     swarm = Swarm(run, seed=seed, latency=latency, bandwidth=bandwidth)
     flights = InFlight(swarm, "p0")
     for index in range(peers):
@@ -88,9 +99,7 @@ def measure(
         if (name, event) == ("p0", "commit") and fragments <= fields["outer_step"] <= (rounds - 1) * fragments:
             island = swarm.life("p0").island
             assert island is not None
-            marks.append(
-                (swarm.network.loop.time(), island.idle, swarm.hosts["p0"].bytes_sent, len(flights.seconds))
-            )  # fmt: skip
+            marks.append((swarm.network.loop.time(), island.idle, swarm.hosts["p0"].bytes_sent, len(flights.seconds)))
 
     swarm.hooks.append(mark)
 
@@ -104,10 +113,12 @@ def measure(
     assert swarm.violations == [], swarm.violations
     (began, before, sent, first), (ended, after, total, last) = marks[0], marks[-1]
     return Measured(
-        idle=(after - before) / (ended - began), seconds=statistics.median(flights.seconds[first:last]),
-        between=statistics.mean(b[0] - a[0] for a, b in pairwise(marks)), most=flights.most,
+        idle=(after - before) / (ended - began),
+        seconds=statistics.median(flights.seconds[first:last]),
+        between=statistics.mean(b[0] - a[0] for a, b in pairwise(marks)),
+        most=flights.most,
         link=(total - sent) / (ended - began) / bandwidth,
-    )  # fmt: skip
+    )
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

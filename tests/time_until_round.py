@@ -40,7 +40,7 @@ def inner_seconds(logs: Iterable[Sequence[Event]], at: float, rules: RoundSectio
             brought = any(
                 event["event"] == "commit" and event["contributors"].get(event["peer"])
                 for event in before[before.index(told[-1]) :]
-            )  # fmt: skip
+            )
             left.append(pace * max(rules.inner_steps - (0 if brought else told[-1]["steps"]), 0))
     if not paces:
         return None

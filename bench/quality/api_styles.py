@@ -99,9 +99,15 @@ def train_experts(model: Any, address: str, state: Path) -> Figures:
     rows = rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))]
     examples = [{"input_ids": row, "labels": row} for row in rows[HELD_OUT:]]
     settings = TrainingArguments(
-        state, per_device_train_batch_size=16, max_steps=1_000_000, learning_rate=3e-3, warmup_steps=40,
-        save_strategy="no", disable_tqdm=True, use_cpu=True,
-    )  # fmt: skip
+        state,
+        per_device_train_batch_size=16,
+        max_steps=1_000_000,
+        learning_rate=3e-3,
+        warmup_steps=40,
+        save_strategy="no",
+        disable_tqdm=True,
+        use_cpu=True,
+    )
     callback = atoll.TrainerCallback(address, state=state, log="quiet", follow_schedule=True)
     trainer = Trainer(model, settings, train_dataset=examples, callbacks=[callback])
     trainer.remove_callback(PrinterCallback)

@@ -61,9 +61,11 @@ def stamp() -> Row:
     """What every row says besides its figures: the commit (with a plus where the files differ from it; none outside of
     a clone), the machine, the time in UTC, and the load average of the last minute."""
     return {
-        "commit": commit(), "machine": machine(), "date": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
+        "commit": commit(),
+        "machine": machine(),
+        "date": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
         "load": round(os.getloadavg()[0], 2),
-    }  # fmt: skip
+    }
 
 
 @functools.cache
@@ -229,8 +231,11 @@ def descendants(pid: int) -> Iterator[int]:
     """The process and all below it."""
     yield pid
     try:
-        children = [int(child) for thread in os.listdir(f"/proc/{pid}/task")
-                    for child in Path(f"/proc/{pid}/task/{thread}/children").read_text().split()]  # fmt: skip
+        children = [
+            int(child)
+            for thread in os.listdir(f"/proc/{pid}/task")
+            for child in Path(f"/proc/{pid}/task/{thread}/children").read_text().split()
+        ]
     except OSError:
         return
     for child in children:

@@ -105,8 +105,22 @@ class Network:
                     allowed = "`sysctl net.ipv4.tcp_allowed_congestion_control` lists what a namespace may use"
                     raise Unavailable(f"{error}; {allowed}") from None
             port = f"port{i}"
-            _run("ip", "link", "add", "name", "eth0", "netns", name, "type", "veth", "peer", "name", port,
-                 "netns", switch)  # fmt: skip
+            _run(
+                "ip",
+                "link",
+                "add",
+                "name",
+                "eth0",
+                "netns",
+                name,
+                "type",
+                "veth",
+                "peer",
+                "name",
+                port,
+                "netns",
+                switch,
+            )
             _run("ip", "-n", switch, "link", "set", port, "master", "bridge0", "up")
             _run("ip", "-n", name, "addr", "add", f"{address}/24", "dev", "eth0")
             _run("ip", "-n", name, "link", "set", "eth0", "up")
@@ -130,15 +144,34 @@ class Network:
         """Packets wait half a round trip on arrival."""
         process = subprocess.Popen(
             [sys.executable, "-m", "bench.support.delay", name, str(QUEUE), str(self._rtt / 2)],
-            stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True,
-        )  # fmt: skip
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+            start_new_session=True,
+        )
         self._delays.append(process)
         assert process.stdout is not None
         assert process.stderr is not None
         if process.stdout.readline().strip() != "ready":
             raise Unavailable(f"packets cannot be delayed: {process.stderr.read().strip()}")
-        _run("ip", "netns", "exec", name, "iptables", "-t", "raw", "-A", "PREROUTING", "-i", "eth0", "-j", "NFQUEUE",
-             "--queue-num", str(QUEUE), "--queue-bypass")  # fmt: skip
+        _run(
+            "ip",
+            "netns",
+            "exec",
+            name,
+            "iptables",
+            "-t",
+            "raw",
+            "-A",
+            "PREROUTING",
+            "-i",
+            "eth0",
+            "-j",
+            "NFQUEUE",
+            "--queue-num",
+            str(QUEUE),
+            "--queue-bypass",
+        )
 
     def send_whole_packets(self) -> None:
         """Turn off segmentation offload, with which an interface counts one header for dozens of packets."""
@@ -188,6 +221,8 @@ def round_trip(network: Network, host: int, address: str) -> float:
     _, _, to, _, port = address.split("/")[:5]
     done = subprocess.run(
         ["ip", "netns", "exec", network.names[host], sys.executable, "-c", _CONNECT, to, port],
-        capture_output=True, text=True, check=True,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        check=True,
+    )
     return min(map(float, done.stdout.split()))

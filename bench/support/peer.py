@@ -107,24 +107,34 @@ class BenchPeer:
         variants: list[dict[str, Any]] = [options.get("round", {}), {}]
         self.manifest, self.plain = (
             Manifest.make(
-                "benchmark", parameters=size, theta0=state.digest().hex(), round=rules | more,
-                codec={"name": self.codec.name, "error_feedback": 1.0}, state={"chunk": layout.chunk},
+                "benchmark",
+                parameters=size,
+                theta0=state.digest().hex(),
+                round=rules | more,
+                codec={"name": self.codec.name, "error_feedback": 1.0},
+                state={"chunk": layout.chunk},
                 outer={"optimizer": "nesterov", "lr": 1.0, "momentum": 0.0},
             )
             for more in variants
-        )  # fmt: skip
+        )
         self.replica = Replica(self.manifest, layout, self.codec, state, residual=residual)
         self.transport = await bare_transport().create(
-            identity_path=folder / "key", run_id=self.manifest.run_id, seeds=[],
+            identity_path=folder / "key",
+            run_id=self.manifest.run_id,
+            seeds=[],
             validator=lambda key, peer, value, expires: True,
             listen=[f"/ip4/{options['hosts'][self.index]}/tcp/0"],
-        )  # fmt: skip
+        )
         self.transport.use_threads(min(cores() // count, 2))  # as a node does with its share of the cores
         await self.replica.digest(self.transport)
         self.messenger = Messenger(
-            self.transport, self._receive, silence=self.manifest.round.silence, admits=lambda peer: True,
-            refused=self._refused, limit=message_limit(layout.count),
-        )  # fmt: skip
+            self.transport,
+            self._receive,
+            silence=self.manifest.round.silence,
+            admits=lambda peer: True,
+            refused=self._refused,
+            limit=message_limit(layout.count),
+        )
         await self.messenger.start()
         await self.transport.serve(REDUCE, self._serve_reduce)
         self.checks = Checks(self.transport, self._events, folder, size)
@@ -136,10 +146,14 @@ class BenchPeer:
         await donor.start()
         self.rates = Rates(self.transport.now())
         self.prober = Prober(
-            self.transport, self.rates, room=lambda: 60.0 if self.quiet else 0.0,
+            self.transport,
+            self.rates,
+            room=lambda: 60.0 if self.quiet else 0.0,
             partners=lambda: [PeerId(peer) for peer, _ in self.book if peer != self.transport.peer_id],
-            known=lambda peer: True, refused=self._refused, events=self._events,
-        )  # fmt: skip
+            known=lambda peer: True,
+            refused=self._refused,
+            events=self._events,
+        )
         await self.prober.start()
         return self.transport.peer_id, self.transport.addresses(), self.transport.daemon_pid
 
@@ -274,10 +288,18 @@ class BenchPeer:
             calling, members[0], coordinator=PeerId(members[0].peer), manifest=manifest, layout=self.layout
         )
         around = Surroundings(
-            self.transport, self.messenger, self.signer, manifest, self.layout, self.replica, self._events,
-            fetch=fetcher.chunks, everyone=lambda: [PeerId(m.peer) for m in members], obsolete=lambda: False,
+            self.transport,
+            self.messenger,
+            self.signer,
+            manifest,
+            self.layout,
+            self.replica,
+            self._events,
+            fetch=fetcher.chunks,
+            everyone=lambda: [PeerId(m.peer) for m in members],
+            obsolete=lambda: False,
             checks=self.checks,
-        )  # fmt: skip
+        )
 
         profile = cProfile.Profile() if self.options.get("profile") and self.index == 1 else None
         self.sent_before = self.transport.bytes_sent
@@ -307,11 +329,15 @@ class BenchPeer:
         return {
             "parts": [(self._place(seal.members[part.reducer].peer), part.count) for part in seal.parts],
             # Who fetched the last averages from others than their reducers has had them since the commit.
-            "began": began, "whole": whole, "committed": committed, "commit": hash_of(commit.body).hex(),
+            "began": began,
+            "whole": whole,
+            "committed": committed,
+            "commit": hash_of(commit.body).hex(),
             "contributors": len(commit.votes),
             "loop_cpu": time.thread_time() - loop,
-            "cpu": cpu(os.getpid()) - used[0], "daemon_cpu": cpu(self.transport.daemon_pid or 0) - used[1],
-        }  # fmt: skip
+            "cpu": cpu(os.getpid()) - used[0],
+            "daemon_cpu": cpu(self.transport.daemon_pid or 0) - used[1],
+        }
 
     async def sent(self) -> int:
         """Bytes that this peer has sent for the last round. To be asked when everyone has ended it: a majority makes
@@ -357,9 +383,14 @@ class BenchPeer:
         chunks = self.current.averaged(self.commit)
         began = time.monotonic()
         share = await self.transport.offload(
-            self.replica.apply, self.commit.body, hash_of(self.commit.body), chunks, me=self.current.me,
-            frozen=self.theta, local=self.theta,
-        )  # fmt: skip
+            self.replica.apply,
+            self.commit.body,
+            hash_of(self.commit.body),
+            chunks,
+            me=self.current.me,
+            frozen=self.theta,
+            local=self.theta,
+        )
         return {"seconds": time.monotonic() - began, "share": share}
 
     async def judge(self) -> dict[str, Any]:

@@ -61,9 +61,13 @@ async def main(idle: float, file: Path | None) -> None:
         seeds: list[str] = []
         for index in range(4):
             node = await HivemindTransport.create(
-                identity_path=Path(folder) / str(index), run_id=RUN, seeds=seeds, validator=anything, keys=KEYS,
+                identity_path=Path(folder) / str(index),
+                run_id=RUN,
+                seeds=seeds,
+                validator=anything,
+                keys=KEYS,
                 require_seed=bool(seeds),
-            )  # fmt: skip
+            )
             nodes.append(node)
             seeds = seeds or [f"{node.addresses()[0]}/p2p/{node.peer_id}"]
         server, client = nodes[:2]
@@ -95,13 +99,18 @@ async def main(idle: float, file: Path | None) -> None:
             await stream.receive()
             answering.append(time.perf_counter() - began)
             await stream.close()
-        print(f"opening a stream: {1e3 * statistics.median(opening):.2f} ms, "
-              f"with the first answer {1e3 * statistics.median(answering):.2f} ms")  # fmt: skip
+        print(
+            f"opening a stream: {1e3 * statistics.median(opening):.2f} ms, "
+            f"with the first answer {1e3 * statistics.median(answering):.2f} ms"
+        )
 
-        note(what="opening a stream", ms=1e3 * statistics.median(opening),
-             answered_ms=1e3 * statistics.median(answering))  # fmt: skip
-        print(f"memory: {(memory(os.getpid()) - before) / len(nodes):.1f} MB a transport in the process, "
-              f"daemons {', '.join(f'{memory(pid):.0f}' for pid in pids[1:])} MB")  # fmt: skip
+        note(
+            what="opening a stream", ms=1e3 * statistics.median(opening), answered_ms=1e3 * statistics.median(answering)
+        )
+        print(
+            f"memory: {(memory(os.getpid()) - before) / len(nodes):.1f} MB a transport in the process, "
+            f"daemons {', '.join(f'{memory(pid):.0f}' for pid in pids[1:])} MB"
+        )
 
         note(
             what="memory",
@@ -122,8 +131,10 @@ async def main(idle: float, file: Path | None) -> None:
             used = [cpu(pid) for pid in pids]
             await asyncio.sleep(idle)
             spent = [100 * (cpu(pid) - at) / idle for pid, at in zip(pids, used, strict=True)]
-            print(f"{name}: {sum(spent) / len(nodes):.2f} % of a core a node "
-                  f"(process {spent[0] / len(nodes):.2f}, daemon {sum(spent[1:]) / len(nodes):.2f})")  # fmt: skip
+            print(
+                f"{name}: {sum(spent) / len(nodes):.2f} % of a core a node "
+                f"(process {spent[0] / len(nodes):.2f}, daemon {sum(spent[1:]) / len(nodes):.2f})"
+            )
             note(what=name, idle=idle, nodes=len(nodes), percent_of_a_core=spent)
             for task in tasks:
                 task.cancel()

@@ -111,9 +111,12 @@ def learn(run: Manifest, volunteers: list[float], seed: int, *, case: str = "") 
         def island_for(self, name: str) -> SimulatedIsland:
             batch, rules = tables.inner.batch, run.round
             island = LearningIsland(
-                start.size, step_time=batch * SEQUENCE / speeds[name], batch=batch, tokens_per_unit=MODEL["context"],
+                start.size,
+                step_time=batch * SEQUENCE / speeds[name],
+                batch=batch,
+                tokens_per_unit=MODEL["context"],
                 overlap=rules.overlap > 0,
-            )  # fmt: skip
+            )
             settings = tables.model, tables.inner, rules.inner_steps, run.budget.rounds, evaluator.corpus.train
             island.learner = Learner(*settings, island.local, device="cpu", fragments=rules.fragments)
             island.sign = -1.0 if case == "attacked" and speeds[name] > 1 else 1.0

@@ -71,9 +71,12 @@ def learn_by_date(first: Manifest, volunteers: int, seconds: float, seed: int) -
             rules = self.manifest.round
             rounds = self.manifest.budget.rounds
             island = LearningIsland(
-                start.size, step_time=inner.batch * SEQUENCE, batch=inner.batch, tokens_per_unit=MODEL["context"],
+                start.size,
+                step_time=inner.batch * SEQUENCE,
+                batch=inner.batch,
+                tokens_per_unit=MODEL["context"],
                 overlap=rules.overlap > 0,
-            )  # fmt: skip
+            )
             if name in islands:
                 island.local = islands[name].local
                 island.learner = islands[name].learner

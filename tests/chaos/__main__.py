@@ -49,13 +49,19 @@ TOLERANCE = 0.05
 
 def manifest_of(args: argparse.Namespace, data: Path) -> Manifest:
     manifest = new_manifest(
-        "chaos", data=data, model=MODEL, inner={"batch": 4}, budget={"rounds": 10**6},
+        "chaos",
+        data=data,
+        model=MODEL,
+        inner={"batch": 4},
+        budget={"rounds": 10**6},
         round={
-            "inner_steps": args.inner_steps, "silence": args.silence, "quorum": 2,
+            "inner_steps": args.inner_steps,
+            "silence": args.silence,
+            "quorum": 2,
             "overlap": args.overlap,
         },
         state={"chunk": 16384, "checkpoint_every": 8},
-    )  # fmt: skip
+    )
     return manifest.sign(OWNER)
 
 
@@ -92,8 +98,12 @@ def _conduct(args: argparse.Namespace, field: Field, minutes: float, faults: boo
             for slot in field.slots
         )
 
-    until("a commit with a contribution of every node", all_contribute, args.begin,
-          state=lambda: "\n".join(slot.life.process.story() for slot in field.slots))  # fmt: skip
+    until(
+        "a commit with a contribution of every node",
+        all_contribute,
+        args.begin,
+        state=lambda: "\n".join(slot.life.process.story() for slot in field.slots),
+    )
     begin, seconds = time.time(), 60 * minutes
     say(f"all {args.nodes} nodes contribute; {minutes:g} minutes begin")
     coming = schedule(args.seed, seconds, args.every, args.back, args.faults) if faults else iter(())
@@ -125,8 +135,10 @@ def _conduct(args: argparse.Namespace, field: Field, minutes: float, faults: boo
     try:
         until("one head that all have", healed, args.calm)
     except TooLate:
-        field.wrong(f"not all were back at one head {args.calm:.0f} s after the last fault\n" + "\n".join(
-            slot.life.process.story() for slot in field.slots))  # fmt: skip
+        field.wrong(
+            f"not all were back at one head {args.calm:.0f} s after the last fault\n"
+            + "\n".join(slot.life.process.story() for slot in field.slots)
+        )
     newcomer(field, args.calm)
     field.sample()
     say("leaving")
@@ -166,9 +178,7 @@ def newcomer(field: Field, limit: float) -> None:
 def progress(field: Field) -> str:
     running = [slot for slot in field.slots if slot.up]
     newest = max((slot.life.process.round for slot in running), default=0)
-    states = " ".join(
-        f"{slot.name}:{slot.busy or _state(slot)}" for slot in field.slots
-    )  # fmt: skip
+    states = " ".join(f"{slot.name}:{slot.busy or _state(slot)}" for slot in field.slots)
     return f"round {newest}, {len(field.strikes)} faults, {states}"
 
 
@@ -183,12 +193,18 @@ def verdict(args: argparse.Namespace, field: Field, begin: float, end: float, le
     """Judge it."""
     lives = [life for slot in field.slots for life in slot.lives]
     wrong = list(field.violations)
-    newest = max((event for life in lives for event in life.process.events if event["event"] == "digest"),
-                 key=lambda event: (event["t"], event["round"]))  # fmt: skip
+    newest = max(
+        (event for life in lives for event in life.process.events if event["event"] == "digest"),
+        key=lambda event: (event["t"], event["round"]),
+    )
     result: dict[str, Any] = {
-        "seed": args.seed, "nodes": args.nodes, "minutes": round((end - begin) / 60, 2), "every": args.every,
-        "silence": args.silence, "inner_steps": args.inner_steps,
-    }  # fmt: skip
+        "seed": args.seed,
+        "nodes": args.nodes,
+        "minutes": round((end - begin) / 60, 2),
+        "every": args.every,
+        "silence": args.silence,
+        "inner_steps": args.inner_steps,
+    }
     chain = judge.Chain([], [], [])
     try:
         chain = judge.read_chain(field.here.folder / "commits", bytes.fromhex(newest["commit"]))
@@ -221,25 +237,35 @@ def verdict(args: argparse.Namespace, field: Field, begin: float, end: float, le
     leave = [seconds for _, _, seconds in field.left]
     events = [event for life in lives for event in life.process.events]
     result |= {
-        "faults": len(field.strikes), "by_kind": dict(Counter(strike.kind for strike in field.strikes)),
-        "skipped": field.skipped, "processes": len(lives) + len(field.boot.lives),
-        "outer_steps": steps, "commits": len(chain.ids), "forked_commits": len(chain.forks),
+        "faults": len(field.strikes),
+        "by_kind": dict(Counter(strike.kind for strike in field.strikes)),
+        "skipped": field.skipped,
+        "processes": len(lives) + len(field.boot.lives),
+        "outer_steps": steps,
+        "commits": len(chain.ids),
+        "forked_commits": len(chain.forks),
         "rosters": len({event["roster"] for event in events if event["event"] == "seal"}),
         "void": len({event["roster"] for event in events if event["event"] == "void" and event["roster"]}),
         "resyncs": sum(event["event"] == "resync" for event in events),
         "refused": dict(Counter(event["reason"] for event in events if event["event"] == "refused").most_common(8)),
-        "warnings": dict(Counter(
-            _plain(event["message"]) for event in events if event["event"] == "warning").most_common(12)),
+        "warnings": dict(
+            Counter(_plain(event["message"]) for event in events if event["event"] == "warning").most_common(12)
+        ),
         "time": {key: round(value, 4) for key, value in asdict(spent).items() if isinstance(value, float)},
         "nobody_trained": spent.pauses,
-        "seconds_to_next_commit": waits, "samples": ledger, "means": means.figures(),
+        "seconds_to_next_commit": waits,
+        "samples": ledger,
+        "means": means.figures(),
         "memory": rows,
-        "seconds_to_leave": {"together": round(leaving, 2), "max": round(max(leave, default=0.0), 2),
-                             "median": round(statistics.median(leave), 2) if leave else 0.0,
-                             "asked_while": dict(Counter(f"{state}, {kind}" for kind, state, _ in field.left))},
+        "seconds_to_leave": {
+            "together": round(leaving, 2),
+            "max": round(max(leave, default=0.0), 2),
+            "median": round(statistics.median(leave), 2) if leave else 0.0,
+            "asked_while": dict(Counter(f"{state}, {kind}" for kind, state, _ in field.left)),
+        },
         "curve": judge.losses(field.manifest, field.here.folder / "exports"),
         "violations": wrong,
-    }  # fmt: skip
+    }
     return result
 
 
@@ -325,11 +351,21 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         "--overlap", type=at_least(0), default=0, help="inner steps that are done with a round in flight [0]"
     )
     parser.add_argument("--silence", type=above_zero, default=3.0, help="T in seconds [3]")
-    parser.add_argument("--begin", type=above_zero, default=240.0, metavar="SECONDS",
-                        help="within which all nodes must have contributed once [240]")  # fmt: skip
-    parser.add_argument("--calm", type=above_zero, default=120.0, metavar="SECONDS",
-                        help="without faults at the end, within which all must be back at one head, and then a "
-                        "newcomer must have contributed [120]")  # fmt: skip
+    parser.add_argument(
+        "--begin",
+        type=above_zero,
+        default=240.0,
+        metavar="SECONDS",
+        help="within which all nodes must have contributed once [240]",
+    )
+    parser.add_argument(
+        "--calm",
+        type=above_zero,
+        default=120.0,
+        metavar="SECONDS",
+        help="without faults at the end, within which all must be back at one head, and then a "
+        "newcomer must have contributed [120]",
+    )
     parser.add_argument(
         "--core",
         type=int,
@@ -338,10 +374,19 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         help="keep all trainers to this one core",
     )
     parser.add_argument("--loopback", action="store_true", help="no network namespaces: relays in user space")
-    parser.add_argument("--baseline", type=at_least(0, float), default=0.0, metavar="MINUTES",
-                        help="first run as long without faults, and compare the losses at equal tokens")  # fmt: skip
-    parser.add_argument("--against", type=earlier, metavar="FILE",
-                        help="compare the losses with an earlier run without faults: its --json")  # fmt: skip
+    parser.add_argument(
+        "--baseline",
+        type=at_least(0, float),
+        default=0.0,
+        metavar="MINUTES",
+        help="first run as long without faults, and compare the losses at equal tokens",
+    )
+    parser.add_argument(
+        "--against",
+        type=earlier,
+        metavar="FILE",
+        help="compare the losses with an earlier run without faults: its --json",
+    )
     parser.add_argument("--json", type=output, metavar="FILE", help="write the result here too")
     parser.add_argument("--keep", type=Path, metavar="DIR", help="keep state folders, logs and commits here")
     args = parser.parse_args(arguments)

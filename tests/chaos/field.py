@@ -139,21 +139,45 @@ class Field:
             self.start_node(slot)
 
     def start_bootstrap(self) -> None:
-        arguments = ["bootstrap", "--manifest", str(self.here.folder / "run.toml"), "--state", str(self.boot.folder),
-                     *self.hosts.listen(0)]  # fmt: skip
+        arguments = [
+            "bootstrap",
+            "--manifest",
+            str(self.here.folder / "run.toml"),
+            "--state",
+            str(self.boot.folder),
+            *self.hosts.listen(0),
+        ]
         self._begin(self.boot, arguments)
 
     def start_node(self, slot: Slot) -> None:
-        arguments = ["node", self.address, "--state", str(slot.folder), "--name", slot.name, "--device", "cpu",
-                     "--threads", "1", *self.hosts.listen(slot.host), "--log", "quiet",
-                     "--keep-contributions", str(ROSTERS), *lies_at(self.manifest)]  # fmt: skip
+        arguments = [
+            "node",
+            self.address,
+            "--state",
+            str(slot.folder),
+            "--name",
+            slot.name,
+            "--device",
+            "cpu",
+            "--threads",
+            "1",
+            *self.hosts.listen(slot.host),
+            "--log",
+            "quiet",
+            "--keep-contributions",
+            str(ROSTERS),
+            *lies_at(self.manifest),
+        ]
         self._begin(slot, arguments)
 
     def _begin(self, slot: Slot, arguments: list[str]) -> None:
         process = Process(
-            self.here, f"{slot.name}-{len(slot.lives)}", arguments, slot.folder,
+            self.here,
+            f"{slot.name}-{len(slot.lives)}",
+            arguments,
+            slot.folder,
             network=self.hosts.network(slot.host),
-        )  # fmt: skip
+        )
         slot.lives.append(Life(process))
 
     # Watching

@@ -26,8 +26,20 @@ class Hosts(Network):
 
     def mute(self, host: int, *, hears: bool) -> None:
         """Drop one direction: a host that hears is not heard, one that does not hear is."""
-        _run("ip", "netns", "exec", self.names[host], "iptables", "-I", "OUTPUT" if hears else "INPUT", "1",
-             "-o" if hears else "-i", "eth0", "-j", "DROP")  # fmt: skip
+        _run(
+            "ip",
+            "netns",
+            "exec",
+            self.names[host],
+            "iptables",
+            "-I",
+            "OUTPUT" if hears else "INPUT",
+            "1",
+            "-o" if hears else "-i",
+            "eth0",
+            "-j",
+            "DROP",
+        )
 
     def slow(self, host: int, mbit: float) -> None:
         """Make the link narrow, in both directions."""

@@ -269,9 +269,11 @@ def samples(
     wrong += [f"samples {a} and {b} overlap" for a, b in pairwise(spans) if a[1] > b[0]]
     leased, used = sum(holding.leased for holding in held.values()), sum(holding.used for holding in held.values())
     ledger: dict[str, Any] = {
-        "leased": round(leased), "averaged": round(used), "processes": len({who[:2] for who in held}),
+        "leased": round(leased),
+        "averaged": round(used),
+        "processes": len({who[:2] for who in held}),
         "cursor": chain.commits[-1].body.cursor if chain.commits else 0,
-    }  # fmt: skip
+    }
     if lost:
         ledger |= {"ends": len(lost), "lost": round(sum(lost)), "lost_at_most": round(max(lost))}
     if chain.commits and abs(used * context - chain.commits[-1].body.tokens) > len(chain.commits):
@@ -395,9 +397,12 @@ def waits(
         took[strike.kind].append(t - strike.t)
         out = {other.victim for other in strikes if other.peer and other.t <= begins < other.until} | {strike.victim}
         logs = [
-            life.process.events for slot in slots if slot.name not in out for life in slot.lives
+            life.process.events
+            for slot in slots
+            if slot.name not in out
+            for life in slot.lives
             if life.process.events and life.process.peer in event["members"]
-        ]  # fmt: skip
+        ]
         due = inner_seconds(logs, begins, rules)
         for since, until, inner in ((strike.t, begins, 0.0), (begins, t, phase if due is None else due)):
             void = sum(since < at <= until for at in voids[name])
@@ -504,10 +509,15 @@ def account(slots: list[Slot], chain: set[str], begin: float, end: float, overla
     total = len(slots) * (end - begin)
     pauses = _pauses(done, len(slots), begin, end)
     return Time(
-        goodput=good / total, lost=(spent["training"] - good) / total, averaging=spent["averaging"] / total,
-        waiting=spent["waiting"] / total, joining=spent["joining"] / total, down=spent["down"] / total,
-        uptime=1 - sum(length for _, length, _ in pauses) / (end - begin), pauses=pauses,
-    )  # fmt: skip
+        goodput=good / total,
+        lost=(spent["training"] - good) / total,
+        averaging=spent["averaging"] / total,
+        waiting=spent["waiting"] / total,
+        joining=spent["joining"] / total,
+        down=spent["down"] / total,
+        uptime=1 - sum(length for _, length, _ in pauses) / (end - begin),
+        pauses=pauses,
+    )
 
 
 def _pauses(
@@ -533,8 +543,10 @@ def _doing(before: Event, after: Event, overlap: bool) -> str:
         return "joining"
     if state in ("training", "averaging"):
         moved = (before["steps"], before["tokens"], before["contributed"]) != (
-            after["steps"], after["tokens"], after["contributed"],
-        )  # fmt: skip
+            after["steps"],
+            after["tokens"],
+            after["contributed"],
+        )
         # Without a step in a second it was frozen by a call, or has no trainer.
         return "training" if (state == "training" or overlap) and moved else "averaging"
     return "waiting"
@@ -552,8 +564,14 @@ def memory(slots: Iterable[Slot]) -> tuple[list[str], list[dict[str, Any]]]:
                 first = [size for t, size in points if STEADY <= t - points[0][0] < STEADY + 120]
                 last = [size for t, size in points if points[-1][0] - t < 120]
                 a, b = statistics.median(first), statistics.median(last)
-                rows.append({"process": f"{slot.name} {what}", "minutes": round(lived / 60, 1),
-                             "after_start_mb": round(a / 1e6, 1), "at_end_mb": round(b / 1e6, 1)})  # fmt: skip
+                rows.append(
+                    {
+                        "process": f"{slot.name} {what}",
+                        "minutes": round(lived / 60, 1),
+                        "after_start_mb": round(a / 1e6, 1),
+                        "at_end_mb": round(b / 1e6, 1),
+                    }
+                )
                 if b > a * (1 + GROWTH) + SLACK_BYTES:
                     wrong.append(f"{slot.name} {what}: memory grew from {a / 1e6:.1f} to {b / 1e6:.1f} MB")
     return wrong, rows

@@ -149,14 +149,36 @@ class Moments:
     def start(self, slot: Slot) -> None:
         """Start a node, or start it again on its folder."""
         role = ["--client"] if slot.name == CLIENT else ["--listen", LOOPBACK]
-        arguments = ["node", self.swarm.address, "--state", str(slot.folder), "--name", slot.name, "--device", "cpu",
-                     "--threads", "1", "--log", "quiet",
-                     "--keep-contributions", str(self.swarm.keep), *lies_at(self.manifest), *role]  # fmt: skip
+        arguments = [
+            "node",
+            self.swarm.address,
+            "--state",
+            str(slot.folder),
+            "--name",
+            slot.name,
+            "--device",
+            "cpu",
+            "--threads",
+            "1",
+            "--log",
+            "quiet",
+            "--keep-contributions",
+            str(self.swarm.keep),
+            *lies_at(self.manifest),
+            *role,
+        ]
         self.back[slot.name] = time.time()
-        slot.lives.append(Life(Process(
-            self.here, f"{slot.name}-{len(slot.lives)}", arguments, slot.folder,
-            module=("tests.chaos.mortal", str(self.orders), slot.name),
-        )))  # fmt: skip
+        slot.lives.append(
+            Life(
+                Process(
+                    self.here,
+                    f"{slot.name}-{len(slot.lives)}",
+                    arguments,
+                    slot.folder,
+                    module=("tests.chaos.mortal", str(self.orders), slot.name),
+                )
+            )
+        )
 
     # Looking
 
@@ -197,9 +219,12 @@ class Moments:
         made, found = self.made().values(), []
         for slot in self.slots:
             events, since = slot.life.process.events, self.back[slot.name]
-            if slot.up and not slot.busy and events and any(
-                event["t"] > since and event["contributors"].get(events[0]["peer"]) for event in made
-            ):  # fmt: skip
+            if (
+                slot.up
+                and not slot.busy
+                and events
+                and any(event["t"] > since and event["contributors"].get(events[0]["peer"]) for event in made)
+            ):
                 found.append(slot)
         return found
 
@@ -309,8 +334,10 @@ class Moments:
 
         self.wait(
             f"a commit of {', '.join(slot.name for slot in rest)} after {case}",
-            lambda: all(first_of(slot) for slot in rest), NEXT, but=struck.name,
-        )  # fmt: skip
+            lambda: all(first_of(slot) for slot in rest),
+            NEXT,
+            but=struck.name,
+        )
         begins = struck.t
         if case.phase == "applying":
             before = [e["t"] for slot in rest for e in _commits(slot.life) if e["round"] == struck.round]
@@ -357,8 +384,10 @@ class Moments:
         for life in lives:
             life.process.poll()
         keep(self.slots, self.here.folder)  # what was committed while all were leaving, too
-        newest = max((event for life in lives for event in life.process.events if event["event"] == "digest"),
-                     key=lambda event: (event["t"], event["round"]))  # fmt: skip
+        newest = max(
+            (event for life in lives for event in life.process.events if event["event"] == "digest"),
+            key=lambda event: (event["t"], event["round"]),
+        )
         chain = judge.read_chain(self.here.folder / "commits", bytes.fromhex(newest["commit"]))
         signer = Ed25519Signer.from_seed(bytes(32))
         found, digests = judge.replay(self.manifest, chain, judge.first_params(self.manifest), signer)
@@ -409,9 +438,11 @@ def run(
 ) -> tuple[Moments, Quiet, dict[str, Any]]:
     """A swarm that all this happens to, from start to end."""
     manifest = small_manifest(
-        text_folder(folder / "text"), budget={"rounds": 10**6}, state={"chunk": 1024, "checkpoint_every": 8},
+        text_folder(folder / "text"),
+        budget={"rounds": 10**6},
+        state={"chunk": 1024, "checkpoint_every": 8},
         round={"inner_steps": STEPS, "quorum": 2, "silence": silence},
-    )  # fmt: skip
+    )
     with place(folder) as here:
         moments = Moments(here, manifest, say)
         moments.wait("a contribution of everyone", moments.everyone_inside, BEGIN)
@@ -461,8 +492,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if args.json is not None:
         with contextlib.suppress(OSError):
             os.remove(args.json)
-        result = {"quiet": asdict(quiet), "deaths": [asdict(death) for death in moments.deaths],
-                  "violations": moments.wrong, "ledger": ledger}  # fmt: skip
+        result = {
+            "quiet": asdict(quiet),
+            "deaths": [asdict(death) for death in moments.deaths],
+            "violations": moments.wrong,
+            "ledger": ledger,
+        }
         args.json.write_text(json.dumps(result, indent=1) + "\n")
     return 1 if moments.wrong else 0
 

@@ -87,8 +87,12 @@ class Relays:
         return None
 
     def listen(self, host: int) -> list[str]:
-        return ["--listen", f"/ip4/127.0.0.1/tcp/{self._behind[host]}",
-                "--announce", f"/ip4/127.0.0.1/tcp/{self._doors[host].getsockname()[1]}"]  # fmt: skip
+        return [
+            "--listen",
+            f"/ip4/127.0.0.1/tcp/{self._behind[host]}",
+            "--announce",
+            f"/ip4/127.0.0.1/tcp/{self._doors[host].getsockname()[1]}",
+        ]
 
     def cut(self, host: int) -> None:
         with self._moving:

@@ -103,12 +103,22 @@ def older_run(settings: dict[str, Any], max_group: int, seed: int, parameters: i
     """Return a manifest with exactly these settings, and the lowest protocol version that has them."""
     steps, peers = settings["inner_steps"], settings["peers"]
     rules = {
-        "inner_steps": steps, "quorum": settings["quorum"], "max_group": max_group,
-        "silence": settings["silence"], "first_lease": 8 * steps, "max_lease": 32 * steps, "weight_cap": 10**6,
-        "grace": settings["grace"] if settings["by"] == "steps" else 0.0, "overlap": settings["overlap"],
-        "merge": settings["merge"], "fragments": settings["fragments"], "by": settings["by"],
-        "weights": settings["weights"], "average": settings["average"], "stale": settings["stale"],
-    }  # fmt: skip
+        "inner_steps": steps,
+        "quorum": settings["quorum"],
+        "max_group": max_group,
+        "silence": settings["silence"],
+        "first_lease": 8 * steps,
+        "max_lease": 32 * steps,
+        "weight_cap": 10**6,
+        "grace": settings["grace"] if settings["by"] == "steps" else 0.0,
+        "overlap": settings["overlap"],
+        "merge": settings["merge"],
+        "fragments": settings["fragments"],
+        "by": settings["by"],
+        "weights": settings["weights"],
+        "average": settings["average"],
+        "stale": settings["stale"],
+    }
     if settings["by"] == "time":
         rules["every"] = max(steps * settings["step_time"], 1.0)
     elif settings["by"] == "tokens":

@@ -53,14 +53,17 @@ def expectation(text: str) -> tuple[int, str]:
 
 def _add_run(add) -> None:
     add(
-        "--scenario", choices=list(SCENARIOS),
+        "--scenario",
+        choices=list(SCENARIOS),
         help="a real model on real cards and links, with the faults that --faults names; "
         + "; ".join(f"{name}: {scenario.about}" for name, scenario in SCENARIOS.items()),
-    )  # fmt: skip
+    )
     add(
-        "--protocol", type=int, choices=range(1, NEWEST_PROTOCOL + 1),
+        "--protocol",
+        type=int,
+        choices=range(1, NEWEST_PROTOCOL + 1),
         help="instead of a new run: only the features that other options name, up to this protocol version",
-    )  # fmt: skip
+    )
     add("--planned", type=at_least(1), help="the number of peers that a new run is planned for [by the seed]")
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="set a field of a new run, as in `atoll host`")
     add("--params", type=at_least(1), help="the model's parameters [about 16384, or 128 in a plain swarm]")
@@ -96,19 +99,25 @@ def _add_swarm(add) -> None:
     add("--latency", type=at_least(0, float), help="the one-way delay in seconds [0.03]")
     add("--bandwidth", type=above_zero, default=float("inf"), help="each peer's upload in bytes per second")
     add(
-        "--averaging", type=span, metavar="N|A..B",
+        "--averaging",
+        type=span,
+        metavar="N|A..B",
         help="slow the links until averaging takes this percentage of the training time [10..30 at home]",
-    )  # fmt: skip
+    )
     add("--unequal", action="store_true", help="give a third of the peers slow uplinks, which half of them declare")
     add(
-        "--dishonest", choices=[*CONDUCTS, SOME],
+        "--dishonest",
+        choices=[*CONDUCTS, SOME],
         help=f"how the last peer, which opens a port first, cheats; {SOME}: in every fourth seed, each way in turn",
-    )  # fmt: skip
+    )
     add("--keep", type=at_least(0, float), help="seconds between savings of progress, or 0 [a quarter of a round]")
     add(
-        "--computing", type=at_least(0, float), default=0.0, metavar="N",
+        "--computing",
+        type=at_least(0, float),
+        default=0.0,
+        metavar="N",
         help="the longest offloaded call, as a percentage of the failure timeout; --vary may draw less",
-    )  # fmt: skip
+    )
     add("--every", type=above_zero, help="the mean seconds between faults [one in 20 rounds for each peer]")
     add("--back", type=at_least(0, float), help="the mean seconds until a fault ends [two rounds]")
     add("--vary", action="store_true", help="draw the latency and the faults' pace, and with --protocol the rules too")
@@ -131,15 +140,20 @@ def _parser() -> argparse.ArgumentParser:
     seeds.add_argument("--seeds", type=numbers, metavar="A..B,C", help="many seeds, instead of --seed")
     add("--luck", type=at_least(0), default=0, metavar="N", help="change the network's random numbers, not the faults")
     add(
-        "--score", action="store_true",
+        "--score",
+        action="store_true",
         help="go on until a budget is finished: the tokens that the peers can train while faults strike",
-    )  # fmt: skip
+    )
     add("--strict", action="store_true", help="let a remark on slowness fail a seed too")
     add("--ledger", action="store_true", help="print where each peer's time went")
     add(
-        "--expect", type=expectation, action="append", default=[], metavar="SEED:TEXT",
+        "--expect",
+        type=expectation,
+        action="append",
+        default=[],
+        metavar="SEED:TEXT",
         help="a known fault: the seed must have a violation with this text, and none that is not listed",
-    )  # fmt: skip
+    )
     add("--json", type=output, metavar="FILE", help="write a line for each seed; --seeds skips those that it holds")
     add("--jobs", type=at_least(1), default=1, metavar="N", help="the processes that share the seeds [1]")
     return parser

@@ -97,17 +97,22 @@ def conclude(result: Result, accounts: Accounts, seconds: float, used: int, pend
     forks = accounts.forks()
     left = sum(
         len(piece) * swarm.share(commit.body)
-        for fork in forks for commit in fork for _, units in swarm.brought(commit) for piece in units
-    )  # fmt: skip
+        for fork in forks
+        for commit in fork
+        for _, units in swarm.brought(commit)
+        for piece in units
+    )
     forked = min(result.lost_units, round(left))
     dropped = min(accounts.dropped, result.lost_units - forked)
     result.loss = {kind: states[kind] / looks for kind in ("down", "joining", "leaseless", "entering", "averaging")}
     if states["hung"]:
         result.loss["hung"] = states["hung"] / looks
     result.loss |= {
-        "forked": forked * share, "dropped": dropped * share,
-        "crashed": (result.lost_units - forked - dropped) * share, "pending": pending * share,
-    }  # fmt: skip
+        "forked": forked * share,
+        "dropped": dropped * share,
+        "crashed": (result.lost_units - forked - dropped) * share,
+        "pending": pending * share,
+    }
     result.loss = {kind: round(value, 4) for kind, value in result.loss.items()}
     result.uptime = round(accounts.trained / max(accounts.samples, 1), 4)
     result.in_round = round(accounts.in_round / max(accounts.samples, 1), 4)

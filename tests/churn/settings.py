@@ -33,27 +33,45 @@ def conduct_of(args: argparse.Namespace, seed: int) -> str | None:
 def draw(args: argparse.Namespace, seed: int) -> dict[str, Any]:
     """Return the settings of a seed. A new run takes its rules from the planner, and ignores those drawn here."""
     settings = {
-        "peers": args.peers[0] + seed % (args.peers[1] - args.peers[0] + 1), "quorum": args.quorum or 2,
-        "silence": args.silence or 5.0, "latency": args.latency, "inner_steps": args.inner_steps,
+        "peers": args.peers[0] + seed % (args.peers[1] - args.peers[0] + 1),
+        "quorum": args.quorum or 2,
+        "silence": args.silence or 5.0,
+        "latency": args.latency,
+        "inner_steps": args.inner_steps,
         "step_time": args.step_time,
-        "uneven": 1.0, "grace": 0.25, "jitter": 0.0, "hidden": 0, "bandwidth": args.bandwidth, "every": args.every,
-        "back": args.back, "codec": "int8", "overlap": args.overlap or 0,
-        "merge": args.merge or "carry", "fragments": args.fragments or 1,
-        "keep": args.keep, "by": "steps",
-        "weights": "tokens", "average": "mean",
-        "stale": "keep", "computing": args.computing,
-    }  # fmt: skip
+        "uneven": 1.0,
+        "grace": 0.25,
+        "jitter": 0.0,
+        "hidden": 0,
+        "bandwidth": args.bandwidth,
+        "every": args.every,
+        "back": args.back,
+        "codec": "int8",
+        "overlap": args.overlap or 0,
+        "merge": args.merge or "carry",
+        "fragments": args.fragments or 1,
+        "keep": args.keep,
+        "by": "steps",
+        "weights": "tokens",
+        "average": "mean",
+        "stale": "keep",
+        "computing": args.computing,
+    }
     length = args.inner_steps * args.step_time
     if args.vary:
         rng = random.Random(f"settings {seed}")
         settings |= {
-            "quorum": rng.randint(1, max(settings["peers"] // 2, 1)), "silence": rng.choice([2.0, 5.0, 5.0, 5.0, 8.0]),
+            "quorum": rng.randint(1, max(settings["peers"] // 2, 1)),
+            "silence": rng.choice([2.0, 5.0, 5.0, 5.0, 8.0]),
             "codec": rng.choice(["float32", "float32", "int8", "sparse"]),
-            "latency": rng.choice([0.005, 0.03, 0.1]), "uneven": rng.choice([1.0, 1.5, 4.0]),
-            "grace": rng.choice([0.0, 0.25, 0.5]), "jitter": rng.choice([0.0, 0.5, 1.0]),
+            "latency": rng.choice([0.005, 0.03, 0.1]),
+            "uneven": rng.choice([1.0, 1.5, 4.0]),
+            "grace": rng.choice([0.0, 0.25, 0.5]),
+            "jitter": rng.choice([0.0, 0.5, 1.0]),
             "hidden": rng.choice([0, 0, settings["peers"] // 3]),
-            "every": rng.choice([1.0, 3.0, 10.0]) * length, "back": rng.choice([0.2, 1.0, 3.0]) * length,
-        }  # fmt: skip
+            "every": rng.choice([1.0, 3.0, 10.0]) * length,
+            "back": rng.choice([0.2, 1.0, 3.0]) * length,
+        }
         if random.Random(f"codec {seed}").random() < 0.15:
             settings["codec"] = "lowrank"  # A generator of its own keeps the seed's other settings.
         if args.keep is None:
@@ -65,8 +83,9 @@ def draw(args: argparse.Namespace, seed: int) -> dict[str, Any]:
         settings |= {
             "by": rules.choice(["steps", "steps", "tokens", "time"]),
             "weights": rules.choice(["tokens", "tokens", "tokens2/steps", "equal"]),
-            "average": rules.choice(["mean", "mean", "radial"]), "stale": rules.choice(["keep", "keep", "drop"]),
-        }  # fmt: skip
+            "average": rules.choice(["mean", "mean", "radial"]),
+            "stale": rules.choice(["keep", "keep", "drop"]),
+        }
         if settings["codec"] in ("sparse", "lowrank"):
             settings["average"] = "mean"  # The checks know only the norms before compression.
         if several_in_flight(settings) or settings["merge"] == "overwrite" or args.protocol is None:
@@ -106,9 +125,14 @@ def draw_sizes(args: argparse.Namespace, settings: dict[str, Any], seed: int) ->
     # Nobody waits for a slow download, so it must keep up with rounds by tokens, which are shorter.
     length = round_seconds(settings) if args.unequal else settings["inner_steps"] * settings["step_time"]
     drawn = sizes.draw(
-        seed, codec, parameters=args.params, chunk=chunk_of(args.params), peers=settings["peers"],
-        length=length, percent=args.averaging,
-    )  # fmt: skip
+        seed,
+        codec,
+        parameters=args.params,
+        chunk=chunk_of(args.params),
+        peers=settings["peers"],
+        length=length,
+        percent=args.averaging,
+    )
     settings |= {"codec": codec, "bandwidth": min(drawn.bandwidths), "sizes": asdict(drawn)}
     return drawn
 

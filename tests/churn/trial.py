@@ -389,12 +389,19 @@ class ScenarioTrial(FixedTrial):
         self.manifest, self.batch, self.length = world.manifest, world.batch, world.round_seconds
         hosts, rules = world.machines.hosts.values(), world.manifest.round
         self.settings = {
-            "peers": len(hosts), "planned": rules.nodes, "hidden": sum(not host["reachable"] for host in hosts),
-            "latency": world.latency, "jitter": 0.5, "keep": self.length / 4, "relay": world.server.relay,
-            "punches": world.punches, "every": args.every or 20 * self.length / len(hosts),
-            "back": 2 * self.length if args.back is None else args.back, "codec": world.manifest.codec.name,
+            "peers": len(hosts),
+            "planned": rules.nodes,
+            "hidden": sum(not host["reachable"] for host in hosts),
+            "latency": world.latency,
+            "jitter": 0.5,
+            "keep": self.length / 4,
+            "relay": world.server.relay,
+            "punches": world.punches,
+            "every": args.every or 20 * self.length / len(hosts),
+            "back": 2 * self.length if args.back is None else args.back,
+            "codec": world.manifest.codec.name,
             **rules.model_dump(include={"inner_steps", "fragments", "overlap", "quorum", "max_group", "silence"}),
-        }  # fmt: skip
+        }
         self.result = Result(seed, len(hosts), 0.0, self.settings)
         self.is_home, self.chaos, self.links = True, None, None
         self.assemble(with_tickets(self.manifest) if has_tickets else self.manifest.sign(OWNER), has_tickets)

@@ -148,9 +148,17 @@ def new_stage(model, index, in_flight, options=None, **changes):
     wire = ActivationCodec("bfloat16")
     with _without_weights():
         return StageLearner(
-            spec, inner, shape, wire, _weights(spec), device=CUDA, progress=lambda *_: 0.5, samples=samples, fit=fit,
+            spec,
+            inner,
+            shape,
+            wire,
+            _weights(spec),
+            device=CUDA,
+            progress=lambda *_: 0.5,
+            samples=samples,
+            fit=fit,
             options=options,
-        )  # fmt: skip
+        )
 
 
 def stage_step(stage):

@@ -44,9 +44,13 @@ def open_streams():
         file = open(number, "wb" if number else "rb", buffering, closefd=False)  # noqa: SIM115
         getattr(file, "raw", file).name = f"<{name}>"
         stream = io.TextIOWrapper(
-            file, encoding, "backslashreplace" if name == "stderr" else errors, "\n",
-            line_buffering=not is_unbuffered and (name == "stderr" or file.isatty()), write_through=is_unbuffered,
-        )  # fmt: skip
+            file,
+            encoding,
+            "backslashreplace" if name == "stderr" else errors,
+            "\n",
+            line_buffering=not is_unbuffered and (name == "stderr" or file.isatty()),
+            write_through=is_unbuffered,
+        )
         stream.mode = "w" if number else "r"
         setattr(sys, name, stream)
         setattr(sys, f"__{name}__", stream)

@@ -120,9 +120,18 @@ def test_compiled(kind, tmp_path, monkeypatch, note):
     spec, inner, said = spec_of(model), InnerConfig(batch=16), []
     fit = fit_device(spec, inner, place, is_packed=kind == "lora")
     learner = Learner(
-        model, inner, 100, 1, samples, spec.initial(), device=place, apart=True, fit=fit,
-        options=DeviceOptions(compile=None), on_notice=said.append,
-    )  # fmt: skip
+        model,
+        inner,
+        100,
+        1,
+        samples,
+        spec.initial(),
+        device=place,
+        apart=True,
+        fit=fit,
+        options=DeviceOptions(compile=None),
+        on_notice=said.append,
+    )
     learner.load()
     objection = background.BackgroundTrial(learner).finish().objection
     if objection.endswith(background.AT_THE_START):  # Too little memory is no fault.

@@ -161,9 +161,16 @@ class Process:
     """
 
     def __init__(
-        self, here: Place, name: str, arguments: Iterable[str], state: Path | None = None, *,
-        network: str | None = None, module: Sequence[str] = ("atoll",), python: str = sys.executable,
-    ) -> None:  # fmt: skip
+        self,
+        here: Place,
+        name: str,
+        arguments: Iterable[str],
+        state: Path | None = None,
+        *,
+        network: str | None = None,
+        module: Sequence[str] = ("atoll",),
+        python: str = sys.executable,
+    ) -> None:
         self.name, self.state = name, state if state is not None else here.folder / name
         here.folder.mkdir(parents=True, exist_ok=True)
         self.out, self.err = here.folder / f"{name}.out", here.folder / f"{name}.err"
@@ -174,9 +181,14 @@ class Process:
         self._tail.poll()  # what an earlier process of this folder wrote is not this one's
         with self.out.open("wb") as out, self.err.open("wb") as err:
             self.popen = subprocess.Popen(
-                [python, "-m", *module, *arguments], stdin=subprocess.DEVNULL, stdout=out, stderr=err,
-                env=here.environment(), start_new_session=True, preexec_fn=partial(_prepare, network),
-            )  # fmt: skip
+                [python, "-m", *module, *arguments],
+                stdin=subprocess.DEVNULL,
+                stdout=out,
+                stderr=err,
+                env=here.environment(),
+                start_new_session=True,
+                preexec_fn=partial(_prepare, network),
+            )
         here.processes.append(self)
         self.held = leaks.Sockets({})
 
@@ -299,10 +311,18 @@ class Swarm:
         if hasattr(self, "bootstrap"):
             self.past.append(self.bootstrap)
         self.bootstrap = Process(
-            self.here, "bootstrap",
-            ["bootstrap", "--manifest", str(self.here.folder / "run.toml"), "--state",
-             str(self.here.folder / "bootstrap"), "--listen", LOOPBACK],
-        )  # fmt: skip
+            self.here,
+            "bootstrap",
+            [
+                "bootstrap",
+                "--manifest",
+                str(self.here.folder / "run.toml"),
+                "--state",
+                str(self.here.folder / "bootstrap"),
+                "--listen",
+                LOOPBACK,
+            ],
+        )
         self.address = self.bootstrap.wait("the printed address", lambda: self.bootstrap.out.read_text().strip())
 
     def start(self, name: str, *more: str, state: Path | None = None) -> Process:
@@ -311,12 +331,30 @@ class Swarm:
             self.past.append(self.nodes[name])
         folder = state if state is not None else self.here.folder / name
         node = self.nodes[name] = Process(
-            self.here, name,
-            ["node", self.address, "--state", str(folder), "--name", name, "--device", "cpu", "--threads", "1",
-             "--listen", LOOPBACK, "--log", "quiet", "--keep-contributions", str(self.keep), *lies_at(self.manifest),
-             *more],
+            self.here,
+            name,
+            [
+                "node",
+                self.address,
+                "--state",
+                str(folder),
+                "--name",
+                name,
+                "--device",
+                "cpu",
+                "--threads",
+                "1",
+                "--listen",
+                LOOPBACK,
+                "--log",
+                "quiet",
+                "--keep-contributions",
+                str(self.keep),
+                *lies_at(self.manifest),
+                *more,
+            ],
             folder,
-        )  # fmt: skip
+        )
         return node
 
     def means(self, node: Process) -> Found:

@@ -125,10 +125,18 @@ def run_case(ranks, case):
         fit = fitting.fit_device(spec_of(model), inner, ranks.device, micro_batch=size, limit=limit, shards=ranks.size)
         fit = replace(fit, settings=replace(fit.settings, optimizer_bits=case.get("bits", 32)))
         learner = ShardedLearner(
-            ranks, model, inner, 100, 1, *((samples, host) if ranks.is_leader else (None, None)),
-            fit=fit, fallbacks=Fallbacks(checkpointing=case.get("checkpointing", False)), host_memory=1,
-            options=DeviceOptions(compile=case.get("compile", False)), on_notice=notices.append,
-        )  # fmt: skip
+            ranks,
+            model,
+            inner,
+            100,
+            1,
+            *((samples, host) if ranks.is_leader else (None, None)),
+            fit=fit,
+            fallbacks=Fallbacks(checkpointing=case.get("checkpointing", False)),
+            host_memory=1,
+            options=DeviceOptions(compile=case.get("compile", False)),
+            on_notice=notices.append,
+        )
         if not ranks.is_leader:
             learner._obey()
             ranks.add_up(learner.loss_scale.value if learner.loss_scale else 0)

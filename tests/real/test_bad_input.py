@@ -70,9 +70,15 @@ class World:
             return self._run_here(arguments)
         env = self.here.environment()
         return subprocess.run(
-            [*before, sys.executable, "-m", "atoll", *arguments], env=env, cwd=self.folder, text=True,
-            stdin=subprocess.DEVNULL, capture_output=True, timeout=scaled(PATIENCE), check=False,
-        )  # fmt: skip
+            [*before, sys.executable, "-m", "atoll", *arguments],
+            env=env,
+            cwd=self.folder,
+            text=True,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=scaled(PATIENCE),
+            check=False,
+        )
 
     def _run_here(self, arguments: Sequence[str]) -> subprocess.CompletedProcess[str]:
         out, err = io.StringIO(), io.StringIO()
@@ -100,8 +106,20 @@ class World:
 
     def node(self, address: str, *more: str, state: str | Path = "node", data: str | Path | None = "text") -> list[str]:
         text = ["--data", str(self.folder / data)] if data is not None else []
-        return ["node", address, "--state", str(self.folder / state), "--listen", LOOPBACK, "--log", "quiet",
-                "--device", "cpu", *text, *more]  # fmt: skip
+        return [
+            "node",
+            address,
+            "--state",
+            str(self.folder / state),
+            "--listen",
+            LOOPBACK,
+            "--log",
+            "quiet",
+            "--device",
+            "cpu",
+            *text,
+            *more,
+        ]
 
     def with_manifest(self, name: str, manifest: Manifest) -> tuple[str, Path]:
         """An address and a state folder in which the manifest lies already, as after an earlier start."""
@@ -511,9 +529,13 @@ def test_a_disk_that_fills_later_does_not_stop_a_node(world: World) -> None:
     arguments = world.node(address, state=state)
     arguments[arguments.index("quiet")] = "json"
     process = subprocess.Popen(
-        [*before, sys.executable, "-m", "atoll", *arguments], env=world.here.environment(),
-        stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True,
-    )  # fmt: skip
+        [*before, sys.executable, "-m", "atoll", *arguments],
+        env=world.here.environment(),
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+    )
     try:
         assert process.stdout is not None
         full, rounds, words = "", 0, []

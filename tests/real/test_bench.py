@@ -198,10 +198,14 @@ SLOWNESS = {scaled(1)}
 print("returned", bench.main() or 0)
 """
     done = subprocess.run(
-        [sys.executable, "-c", script, *words, *options.split()], cwd=ROOT, capture_output=True, text=True,
+        [sys.executable, "-c", script, *words, *options.split()],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
         timeout=scaled(600),
-        env=os.environ | {"OMP_NUM_THREADS": "1", "ATOLL_CACHE": str(tmp_path / "cache")}, check=False,
-    )  # fmt: skip
+        env=os.environ | {"OMP_NUM_THREADS": "1", "ATOLL_CACHE": str(tmp_path / "cache")},
+        check=False,
+    )
     assert done.returncode == 0, done.stderr[-3000:]
     *results, last = done.stdout.splitlines()
     assert last in ("returned 0", "returned 1"), done.stderr[-3000:]

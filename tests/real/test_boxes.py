@@ -32,10 +32,14 @@ class Run:
     def __init__(self, here, access, listen=LOOPBACK, network=None, stages=4, rounds=10_000, roles=()):
         self.here, self.key, self.network = here, here.folder / "owner.key", network
         self.manifest = new_manifest(
-            data=text_folder(here.folder / "text"), model=MODEL | {"layers": 4}, batch=2, rounds=rounds,
-            stages={"count": stages}, round={"inner_steps": 20, "silence": silence(), "quorum": 1},
+            data=text_folder(here.folder / "text"),
+            model=MODEL | {"layers": 4},
+            batch=2,
+            rounds=rounds,
+            stages={"count": stages},
+            round={"inner_steps": 20, "silence": silence(), "quorum": 1},
             access={"steerable": True, **access},
-        ).sign(load_or_create_identity(self.key))  # fmt: skip
+        ).sign(load_or_create_identity(self.key))
         (here.folder / "run.toml").write_text(self.manifest.to_toml())
         pinning.publish(DataConfig.from_table(self.manifest.data), here.folder / "run.files")
         serving = ["--manifest", str(here.folder / "run.toml"), "--state", str(here.folder / "bootstrap")]

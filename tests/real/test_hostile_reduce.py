@@ -83,9 +83,11 @@ class RealSwarm(Swarm):
         for name in [*HONEST, HOSTILE]:
             identity = self.folder / name
             transport = await HivemindTransport.create(
-                identity_path=identity, run_id=self.manifest.run_id, seeds=seeds,
+                identity_path=identity,
+                run_id=self.manifest.run_id,
+                seeds=seeds,
                 validator=RecordGate(self.manifest.run_id, load_or_create_identity(identity)),
-            )  # fmt: skip
+            )
             self.hosts[name] = transport  # type: ignore[assignment]
             seeds = seeds or [f"{transport.addresses()[0]}/p2p/{transport.peer_id}"]
         self.ids = {name: str(transport.peer_id) for name, transport in self.hosts.items()}
@@ -220,9 +222,11 @@ def test_an_unknown_peer_gets_only_a_few_stream_slots(swarm: tuple[asyncio.Runne
     async def play(swarm: RealSwarm) -> None:
         target: Any = swarm.hosts[HONEST[0]]
         outsider = await HivemindTransport.create(
-            identity_path=tmp_path / "outsider", run_id=swarm.manifest.run_id, seeds=[],
+            identity_path=tmp_path / "outsider",
+            run_id=swarm.manifest.run_id,
+            seeds=[],
             validator=RecordGate(swarm.manifest.run_id, load_or_create_identity(tmp_path / "outsider")),
-        )  # fmt: skip
+        )
         try:
             outsider.learn(target.peer_id, target.addresses())
             streams = [await outsider.open(target.peer_id, CONTROL, timeout=scaled(10)) for _ in range(places + 5)]
@@ -284,9 +288,10 @@ def test_a_straggler_gets_its_averages_after_the_commit(
 
         def applied() -> list[str]:
             return [
-                n for _, n, kind, f in swarm.events[first:]
+                n
+                for _, n, kind, f in swarm.events[first:]
                 if kind == "commit" and swarm.commit_rosters.get(bytes.fromhex(f["id"])) == straggler.roster
-            ]  # fmt: skip
+            ]
 
         try:
             await swarm.until("the commit of others", lambda: len(applied()) >= 2 and straggler.held)

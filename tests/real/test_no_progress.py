@@ -30,10 +30,14 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("
 
 def diverging(folder, rounds, steps, **inner):
     return new_manifest(
-        "diverging", data=text_folder(folder / "text"), model=MODEL, inner={"batch": 2, "lr": 10.0, **inner},
-        round={"inner_steps": steps, "silence": silence(), "quorum": 1}, budget={"rounds": rounds},
+        "diverging",
+        data=text_folder(folder / "text"),
+        model=MODEL,
+        inner={"batch": 2, "lr": 10.0, **inner},
+        round={"inner_steps": steps, "silence": silence(), "quorum": 1},
+        budget={"rounds": rounds},
         outer={"lr": 10.0},
-    ).sign(OWNER)  # fmt: skip
+    ).sign(OWNER)
 
 
 @pytest.mark.long

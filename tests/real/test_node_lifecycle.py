@@ -444,10 +444,21 @@ def test_a_signal_while_joining_shuts_the_node_down_cleanly(swarm: Swarm, when: 
         name = f"f-{when.split()[0]}"
         state = swarm.here.folder / name
         process = Process(
-            swarm.here, name,
-            ["node", address, "--state", str(state), "--listen", "/ip4/127.0.0.1/tcp/0", "--log", "quiet",
-             *lies_at(swarm.manifest)], state,
-        )  # fmt: skip
+            swarm.here,
+            name,
+            [
+                "node",
+                address,
+                "--state",
+                str(state),
+                "--listen",
+                "/ip4/127.0.0.1/tcp/0",
+                "--log",
+                "quiet",
+                *lies_at(swarm.manifest),
+            ],
+            state,
+        )
         if when == "starting":
             process.wait_for("state", state="starting")
             process.wait(

@@ -46,10 +46,14 @@ def exact_manifest(data, **stages):
     lease = STEPS * BATCH
     patience = min(scaled(60.0), 120.0)  # A manifest allows no more.
     return new_manifest(
-        data=data, model=MODEL | {"layers": 3}, inner={"batch": BATCH, "grad_clip": 0.05}, codec="float32",
-        rounds=ROUNDS, round={"inner_steps": STEPS, "first_lease": lease, "max_lease": lease, "silence": patience},
+        data=data,
+        model=MODEL | {"layers": 3},
+        inner={"batch": BATCH, "grad_clip": 0.05},
+        codec="float32",
+        rounds=ROUNDS,
+        round={"inner_steps": STEPS, "first_lease": lease, "max_lease": lease, "silence": patience},
         stages=stages,
-    ).sign(OWNER)  # fmt: skip
+    ).sign(OWNER)
 
 
 class WholeIsland(Island):
@@ -99,10 +103,15 @@ def whole_states(manifest):
         store = Store(MemoryDisk(), manifest.run_id, manifest.layout, warn=print)
         island = WholeIsland(manifest)
         peer = Peer(
-            transport=transport, signer=FastSigner(transport.peer_id), manifest=manifest, store=store, island=island,
-            theta0=spec_of(Tables.of(manifest.model_dump()).model).initial, events=lambda *_, **fields: None,
+            transport=transport,
+            signer=FastSigner(transport.peer_id),
+            manifest=manifest,
+            store=store,
+            island=island,
+            theta0=spec_of(Tables.of(manifest.model_dump()).model).initial,
+            events=lambda *_, **fields: None,
             on_head=on_head,
-        )  # fmt: skip
+        )
         await peer.run()
 
     async def main():
@@ -202,9 +211,15 @@ def test_a_swarm_with_stages_learns_and_leaves_the_whole_model(tmp_path):
 def test_a_ticket_run_survives_the_loss_of_a_stage_and_its_tools_see_the_whole_model(tmp_path):
     data, key = text_folder(tmp_path / "text"), tmp_path / "owner.key"
     manifest = new_manifest(
-        data=data, model=MODEL | {"layers": 2}, batch=2, rounds=10_000, overlap=5, stages={"count": 2},
-        round={"inner_steps": 100, "silence": silence(), "quorum": 1, "robust": True}, access={"admit": "ticket"},
-    ).sign(load_or_create_identity(key))  # fmt: skip
+        data=data,
+        model=MODEL | {"layers": 2},
+        batch=2,
+        rounds=10_000,
+        overlap=5,
+        stages={"count": 2},
+        round={"inner_steps": 100, "silence": silence(), "quorum": 1, "robust": True},
+        access={"admit": "ticket"},
+    ).sign(load_or_create_identity(key))
     (tmp_path / "run.toml").write_text(manifest.to_toml())
     pinning.publish(DataConfig.from_table(manifest.data), tmp_path / "run.files")
     with place(tmp_path) as here:

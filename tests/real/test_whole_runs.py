@@ -137,9 +137,10 @@ def swarm_command(here: Place, name: str, **sections: Mapping[str, Any]) -> Proc
     manifest = small_manifest(text_folder(here.folder / "text"), **{"budget": {"rounds": 100_000}, **sections})
     (here.folder / "swarm.toml").write_text(manifest.to_toml())
     return Process(
-        here, name,
+        here,
+        name,
         ["swarm", "--nodes", "2", "--manifest", str(here.folder / "swarm.toml"), "--out", str(here.folder / name)],
-    )  # fmt: skip
+    )
 
 
 def child_events(process: Process, node: str) -> str:
@@ -158,8 +159,12 @@ def swarm_story(process: Process) -> str:
 def test_ctrl_c_ends_a_swarm_with_a_report_and_leaves_nothing_behind(tmp_path: Path) -> None:
     with place(tmp_path) as here:
         process = swarm_command(here, "whole")
-        until("commits", lambda: '"commit"' in child_events(process, "node-1") or process.code is not None, START,
-              state=lambda: swarm_story(process))  # fmt: skip
+        until(
+            "commits",
+            lambda: '"commit"' in child_events(process, "node-1") or process.code is not None,
+            START,
+            state=lambda: swarm_story(process),
+        )
         assert process.code is None, swarm_story(process)
         held = process.note_sockets()
         assert len(process.below()) >= 9
@@ -238,8 +243,12 @@ def test_a_swarm_runs_rounds_of_several_fragments_concurrently(tmp_path: Path) -
 def test_a_killed_swarm_takes_its_children_along(tmp_path: Path) -> None:
     with place(tmp_path) as here:
         process = swarm_command(here, "killed")
-        until("a node with a trainer", lambda: any("islands.trainer.child" in c for c in process.below().values()),
-              START, state=lambda: swarm_story(process))  # fmt: skip
+        until(
+            "a node with a trainer",
+            lambda: any("islands.trainer.child" in c for c in process.below().values()),
+            START,
+            state=lambda: swarm_story(process),
+        )
         held = process.note_sockets()
         process.signal(signal.SIGKILL)
         process.ended(5)

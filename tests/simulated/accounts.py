@@ -289,10 +289,11 @@ class Accounts:
         looked, vain = waits.LOOKING(rules.silence), list[Fault]()
         for join in self.joins:
             ends = [
-                min(join.until, strike.at + looked) for strike in apart
+                min(join.until, strike.at + looked)
+                for strike in apart
                 if join.at - looked <= strike.at < join.until
                 and (strike.kind == "split" or join.victims & set(strike.victims))
-            ]  # fmt: skip
+            ]
             vain += [join._replace(until=max(ends))] if ends else []
 
         def allowed(begin: float, until: float) -> float:
@@ -311,10 +312,14 @@ class Accounts:
             ],
             faults + self.fetches + vain,
             [name for name, lives in swarm.lives.items() if lives and lives[-1].island and name not in swarm.ignored],
-            end=end, quorum=rules.quorum, recovers=RECOVERS * rules.silence, allowed=allowed,
-            founding=waits.LOOKING(rules.silence) + MEETING, needs=needs,
+            end=end,
+            quorum=rules.quorum,
+            recovers=RECOVERS * rules.silence,
+            allowed=allowed,
+            founding=waits.LOOKING(rules.silence) + MEETING,
+            needs=needs,
             able=lambda group: len(group) == 1 or has_relay or any(swarm.hosts[name].reachable for name in group),
-        )  # fmt: skip
+        )
 
     def _stay_connected(self, strike: Strike) -> bool:
         """Return whether the victims of a fault still reach each other. Two behind NAT need the relay for that."""
@@ -376,9 +381,10 @@ class Accounts:
         never, due = dict[tuple[str, int, int], set[int]](), dict[tuple[str, int, int], int]()
         total, complaints = 0, list[str]()
         numbers = {
-            (name, life.peer._context.nonce): number for name, lives in swarm.lives.items()
+            (name, life.peer._context.nonce): number
+            for name, lives in swarm.lives.items()
             for number, life in enumerate(lives)
-        }  # fmt: skip
+        }
         applied: dict[str, set[bytes]] = {}
         for commit in swarm.chain(swarm.best_head().id):
             commit_id = hash_of(commit.body)
@@ -474,18 +480,20 @@ class Accounts:
         """Commits came within the bound, and none began at θ₀ again."""
         found = [
             f"{gap:.1f} s from the commit at {at:.1f} s to the next, {allowed:.1f} s at most"
-            for at, gap, allowed in self.gaps(end) if gap > allowed
-        ]  # fmt: skip
+            for at, gap, allowed in self.gaps(end)
+            if gap > allowed
+        ]
         found += [str(stall) for stall in self.stalls(end)[0]]
         starts = sorted(
             (self.swarm.committed_at[i], self._voters(commit))
-            for i, commit in self.swarm.commits.items() if commit.body.parent == NO_DIGEST
-        )  # fmt: skip
+            for i, commit in self.swarm.commits.items()
+            if commit.body.parent == NO_DIGEST
+        )
         found += [
             f"{', '.join(sorted(names))} began the run again from θ₀ at {at:.1f} s"
             for at, names in starts[1:]
             if not (self._kept_apart(*starts[0], at, names) or self._forgot(starts[0][0], at, names))
-        ]  # fmt: skip
+        ]
         return found
 
     def _voters(self, commit: Commit) -> set[str]:
@@ -497,22 +505,28 @@ class Accounts:
         """Whether those who began a chain from θ₀ later could not find the founders of the run: a fault lay between
         them when that began, and until they could have read of it."""
         lasting = [
-            strike for strike in (self.chaos.log if self.chaos is not None else [])
+            strike
+            for strike in (self.chaos.log if self.chaos is not None else [])
             if strike.kind in APART and strike.at <= first < strike.until and later < strike.until + MEETING
-        ]  # fmt: skip
+        ]
         sides = [set(strike.victims) for strike in lasting]
         sides.append({strike.victims[0] for strike in lasting if strike.kind != "split"})
-        return any(here <= side and not there & side for side in sides for here, there in
-                   ((founders, others), (others, founders)))  # fmt: skip
+        return any(
+            here <= side and not there & side
+            for side in sides
+            for here, there in ((founders, others), (others, founders))
+        )
 
     def _forgot(self, first: float, later: float, names: set[str]) -> bool:
         """Whether those who began a chain from θ₀ later had come back with empty disks since the run began, and all
         others have been dead since then, beyond a split, or without a head themselves: then nobody could show them
         the run."""
         lives = {
-            name: life for name, all_of in self.swarm.lives.items() for life in reversed(all_of)
+            name: life
+            for name, all_of in self.swarm.lives.items()
+            for life in reversed(all_of)
             if life.ended is None or life.ended >= later
-        }  # fmt: skip
+        }
         blank = {name: life.blank_at for name, life in lives.items() if life.blank_at is not None}
         back = min(blank.get(name, float("-inf")) for name in names)
         away = {name for name, since in blank.items() if since <= back and lives[name].headed_at >= later}
@@ -547,9 +561,11 @@ class Accounts:
         """Every peer but the ``excused`` is in some commit after ``since``, or waits because every seat is taken."""
         inside = {
             name
-            for commit_id, commit in self.swarm.commits.items() if self.swarm.committed_at[commit_id] > since
-            for name, units in self.swarm.brought(commit) if units
-        }  # fmt: skip
+            for commit_id, commit in self.swarm.commits.items()
+            if self.swarm.committed_at[commit_id] > since
+            for name, units in self.swarm.brought(commit)
+            if units
+        }
         inside |= set(excused)
         inside |= {name for name, lives in self.swarm.lives.items() if lives and lives[-1].peer.standby}
         inside |= {name for name, node in self.swarm.nodes.items() if node.rested_at > since or node.is_resting}

@@ -57,9 +57,15 @@ class Archived:
             transport.caps = self.caps
             await self.swarm.admit(self.name, transport)
             self.archive = archive = Archive(
-                transport, FastSigner(transport.peer_id), self.swarm.manifest, self.store_disk, self.history_disk,
-                events=self._event, delegation=lambda: self.delegation, **self.settings,
-            )  # fmt: skip
+                transport,
+                FastSigner(transport.peer_id),
+                self.swarm.manifest,
+                self.store_disk,
+                self.history_disk,
+                events=self._event,
+                delegation=lambda: self.delegation,
+                **self.settings,
+            )
             try:
                 await archive.start()
                 await archive.run()
@@ -130,7 +136,7 @@ class Archived:
             f"after all nodes had left, the commit of height {commit.body.height} does not build on the archive's head"
             for name, commit in swarm.commits.items()
             if name not in known and kept.id not in {hash_of(before.body) for before in swarm.chain(name)}
-        ]  # fmt: skip
+        ]
         if swarm.best_head().outer_step < kept.outer_step + 3:
             wrong.append(f"the run did not continue from the archive within {seconds:g} s")
         return wrong

@@ -105,9 +105,10 @@ def stalls(
         for groups, until in _groups(begin, marks[index + 1 :], faults, peers, recovers):
             since = done[first : bisect_left(times, until)]  # a commit at that moment ends the wait until then
             waiting = [
-                group for group in groups
+                group
+                for group in groups
                 if len(group) >= quorum and able(group) and not any(group & commit.members for commit in since)
-            ]  # fmt: skip
+            ]
             if not waiting:
                 break
             limit, run = allowed(begin, until), bool(done) and done[0].at < until

@@ -48,9 +48,17 @@ class SimulatedIsland(Island):
     """With 0 a step does not depend on θ."""
 
     def __init__(
-        self, parameters: int, *, step_time: float = 0.1, batch: int = 4, tokens_per_unit: int = 10,
-        target: np.ndarray | None = None, freeze_time: float = 0.0, overlap: bool = False, several: bool = False,
-    ) -> None:  # fmt: skip
+        self,
+        parameters: int,
+        *,
+        step_time: float = 0.1,
+        batch: int = 4,
+        tokens_per_unit: int = 10,
+        target: np.ndarray | None = None,
+        freeze_time: float = 0.0,
+        overlap: bool = False,
+        several: bool = False,
+    ) -> None:
         self.local = np.zeros(parameters, np.float32)
         self.frozen = np.zeros(parameters, np.float32) if overlap else None
         self.several = several
@@ -426,9 +434,15 @@ class SimulatedIsland(Island):
         return Snapshot(*before, stood)
 
     async def resume(
-        self, *, reload: bool, spent: float, outer_step: int, of: Snapshot | None = None, ahead: int | None = None,
+        self,
+        *,
+        reload: bool,
+        spent: float,
+        outer_step: int,
+        of: Snapshot | None = None,
+        ahead: int | None = None,
         until: int | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         assert self.paused or not (reload or spent)
         self._advance()
         before = self._steps

@@ -56,10 +56,15 @@ def staged_manifest(
         table = {"count": count, "activations": "float32", "in_flight": 3 * count}
         table |= {"parameters": [parameters] * count, "theta0": [digest] * count}
         return Manifest.make(
-            "staged", parameters=count * parameters, theta0=digest, round=rules, budget={"rounds": rounds},
+            "staged",
+            parameters=count * parameters,
+            theta0=digest,
+            round=rules,
+            budget={"rounds": rounds},
             state={"chunk": max(64, 2 ** parameters.bit_length() // 32), "layers": layers, "checkpoint_every": 3},
-            stages=table | (stages or {}), **{"codec": codec} if codec else {},
-        )  # fmt: skip
+            stages=table | (stages or {}),
+            **{"codec": codec} if codec else {},
+        )
 
     made = make(GlobalState.fresh(make("0" * 64).stage_manifests[0].layout, initial(parameters)).digest().hex())
     return made if made.protocol >= protocol else made.replace(protocol=protocol)
@@ -274,11 +279,15 @@ class StagedRun:
 
         disk = self.disks.setdefault((name, manifest.index), MemoryDisk())
         return {
-            "transport": transport, "signer": self._signer(name, transport), "manifest": manifest,
+            "transport": transport,
+            "signer": self._signer(name, transport),
+            "manifest": manifest,
             "theta0": partial(initial, manifest.state.parameters),
-            "store": Store(disk, manifest.run_id, manifest.layout, warn=lambda text: None), "events": events,
-            "name": name, "reachable": self.network.hosts[name].reachable and name not in self.relayed,
-        }  # fmt: skip
+            "store": Store(disk, manifest.run_id, manifest.layout, warn=lambda text: None),
+            "events": events,
+            "name": name,
+            "reachable": self.network.hosts[name].reachable and name not in self.relayed,
+        }
 
     async def _volunteer(self, name, transport, pinned):
         def events(kind, /, **fields):
@@ -288,9 +297,14 @@ class StagedRun:
         box = self.boxes.get(name)
         size = len(box.peers) if box and not box.index else 1
         volunteer = Volunteer(
-            transport, self._signer(name, transport), self.manifest, events, is_reachable=is_reachable, size=size,
+            transport,
+            self._signer(name, transport),
+            self.manifest,
+            events,
+            is_reachable=is_reachable,
+            size=size,
             pinned=self.stage_of[name] if box and box.index else pinned,
-        )  # fmt: skip
+        )
         stage = await volunteer.choose(self.stage_of.get(name))
         while stage is not None:
             self.stage_of[name], manifest, own = stage, self.manifest.stage_manifests[stage], network.stage(stage)

@@ -64,10 +64,17 @@ class Toy:
         inner = self.inner.model_copy(update={"batch": self.manifest.batch})  # Any share of it then takes one pass.
         with looking_in(self._files):
             learner = Learner(
-                self.model, inner, rules.inner_steps, self.manifest.budget.rounds, self.samples, weights,
-                device="cpu", micro_batch=self.manifest.batch, fragments=rules.fragments,
+                self.model,
+                inner,
+                rules.inner_steps,
+                self.manifest.budget.rounds,
+                self.samples,
+                weights,
+                device="cpu",
+                micro_batch=self.manifest.batch,
+                fragments=rules.fragments,
                 options=DeviceOptions(compile=False),
-            )  # fmt: skip
+            )
         if precision is not None:  # A node does that only on a GPU.
             learner._autocast = partial(torch.autocast, "cpu", getattr(torch, precision))
             learner.optimizer.muon.dtype = getattr(torch, precision)
@@ -97,9 +104,13 @@ class LearningIsland(SimulatedIsland):
     def __init__(self, toy, step_time, precision=None):
         rules = toy.manifest.round
         super().__init__(
-            len(toy.initial), step_time=step_time, batch=toy.inner.batch, tokens_per_unit=toy.model.context,
-            overlap=rules.overlap > 0, several=rules.in_flight > 1,
-        )  # fmt: skip
+            len(toy.initial),
+            step_time=step_time,
+            batch=toy.inner.batch,
+            tokens_per_unit=toy.model.context,
+            overlap=rules.overlap > 0,
+            several=rules.in_flight > 1,
+        )
         self.toy, self.precision = toy, precision
         self.outer_step = 0
         self.batch_units = np.zeros(0, np.int64)

@@ -331,11 +331,19 @@ def trial(seed):
     swarm.play(5)
     liars = {name: swarm.named_after.get(name) for name in conduct if conduct[name] in LIES and swarm.lied[name]}
     return {
-        "seed": seed, "peers": peers, "conduct": conduct, "faults": len(chaos.log), "steps": swarm.best.outer_step,
-        "largest": swarm.largest, "named_after": liars, "lied": {name: len(swarm.lied[name]) for name in liars},
-        "spoiled": sum(map(swarm.spoiled, swarm.commits.values())), "violations": swarm.violations,
-        "honest_named": sorted(swarm.blamed() - conduct.keys()), "riders": swarm.riders(),
-    }  # fmt: skip
+        "seed": seed,
+        "peers": peers,
+        "conduct": conduct,
+        "faults": len(chaos.log),
+        "steps": swarm.best.outer_step,
+        "largest": swarm.largest,
+        "named_after": liars,
+        "lied": {name: len(swarm.lied[name]) for name in liars},
+        "spoiled": sum(map(swarm.spoiled, swarm.commits.values())),
+        "violations": swarm.violations,
+        "honest_named": sorted(swarm.blamed() - conduct.keys()),
+        "riders": swarm.riders(),
+    }
 
 
 def cost(case):
@@ -375,10 +383,14 @@ def main():
         for row in pool.map(trial, range(args.first, args.first + args.seeds)):
             print(json.dumps(row), flush=True)
             total.update(
-                seeds=1, gross=row["largest"] > GROSS, honest_named=bool(row["honest_named"]),
+                seeds=1,
+                gross=row["largest"] > GROSS,
+                honest_named=bool(row["honest_named"]),
                 all_named_in_five=all(after is not None and after <= 5 for after in row["named_after"].values()),
-                stalled=row["steps"] < 5, violated=bool(row["violations"]), faults=row["faults"],
-            )  # fmt: skip
+                stalled=row["steps"] < 5,
+                violated=bool(row["violations"]),
+                faults=row["faults"],
+            )
         print(json.dumps(total))
 
 

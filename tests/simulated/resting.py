@@ -24,9 +24,13 @@ class RestingNode:
     def __init__(self, swarm, name, transport):
         self._swarm, self._name, self._transport = swarm, name, transport
         session = SimpleNamespace(
-            transport=transport, signer=swarm.signer(transport), phases=None, files=SimpleNamespace(),
-            store=SimpleNamespace(seen=GENESIS), event=lambda event, **fields: None,
-        )  # fmt: skip
+            transport=transport,
+            signer=swarm.signer(transport),
+            phases=None,
+            files=SimpleNamespace(),
+            store=SimpleNamespace(seen=GENESIS),
+            event=lambda event, **fields: None,
+        )
         self.rest = Rest(session, LOOK_EVERY)
         self.rest.set("owner", swarm.pauses.get(name, ""))
         self.rested_at = -math.inf

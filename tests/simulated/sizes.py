@@ -65,9 +65,11 @@ def donor_limits(factor: float) -> Limits:
     """Return what a peer gives at most to those who fetch a state that stands for one ``factor`` times as large."""
     real = Limits()
     return Limits(
-        rate=real.rate / factor, burst=real.burst / factor, slowest=real.slowest / factor,
+        rate=real.rate / factor,
+        burst=real.burst / factor,
+        slowest=real.slowest / factor,
         request_cost=real.request_cost / factor,
-    )  # fmt: skip
+    )
 
 
 def control_bytes(members: int, chunks: int) -> float:
@@ -107,9 +109,11 @@ def scaled(factor: float, functions: Mapping[str, Any] | None = None) -> Iterato
     names = [*BYTES, *functions] if functions else [name for name in BYTES if name != "ROSTER_BYTES"]
     found: list[tuple[Any, str, Any]] = [
         (module, name, getattr(module, name))
-        for key, module in sorted(sys.modules.items()) if key.startswith("atoll.protocol.")
-        for name in names if hasattr(module, name)
-    ]  # fmt: skip
+        for key, module in sorted(sys.modules.items())
+        if key.startswith("atoll.protocol.")
+        for name in names
+        if hasattr(module, name)
+    ]
     try:
         for module, name, value in found:
             setattr(module, name, value / factor if name in BYTES else functions[name])

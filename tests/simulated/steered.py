@@ -186,9 +186,12 @@ class SteeredRun:
             if self.ignores_audits:
                 override(joined.audits.book, "add", lambda *_: False)
             follower = self.followers[name] = PhaseFollower(
-                joined.gossip, joined.signer, disks, is_archive=name == "archive",
+                joined.gossip,
+                joined.signer,
+                disks,
+                is_archive=name == "archive",
                 initial=lambda chain: start_params(chain.layout.parameters),
-            )  # fmt: skip
+            )
             run = self._run_whole if self.manifest.stages.count == 1 else self._run_stages
             return await follower.run(partial(run, name, follower, disks))
 
@@ -259,9 +262,11 @@ class SteeredRun:
         """Return the names and peers that are up in a chain of ``phase``."""
         chain = phase.manifest.chains[index].run_id
         return [
-            (name, peer) for name, peers in self.peers.items() for peer in peers
+            (name, peer)
+            for name, peers in self.peers.items()
+            for peer in peers
             if self.hosts[name].running and peer.manifest.run_id == chain and peer.replica is not None
-        ]  # fmt: skip
+        ]
 
     def bases(self, phase, *, rewinds=False, among=None):
         """Return the newest head of each chain that two peers report, or their oldest, and the names of those peers."""

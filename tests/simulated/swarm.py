@@ -66,14 +66,20 @@ def manifest(*, parameters: int | None = None, **changes: Any) -> Manifest:
     parameters = PARAMETERS if parameters is None else parameters
     sections: dict[str, dict[str, Any]] = {
         "round": {
-            "inner_steps": 20, "quorum": 2, "max_group": 16, "silence": 2.0, "grace": 0.25, "weight_cap": 10_000,
-            "first_lease": 160, "max_lease": 640,
+            "inner_steps": 20,
+            "quorum": 2,
+            "max_group": 16,
+            "silence": 2.0,
+            "grace": 0.25,
+            "weight_cap": 10_000,
+            "first_lease": 160,
+            "max_lease": 640,
         },
         "outer": {"optimizer": "nesterov", "lr": 0.7, "momentum": 0.6},
         "codec": {"name": "int8", "error_feedback": 1.0},
         "state": {"chunk": CHUNK, "checkpoint_every": 5},
         "budget": {"rounds": 10},
-    }  # fmt: skip
+    }
     for section, values in changes.items():
         sections.setdefault(section, {}).update(values)
     rules, state, codec = sections["round"], sections["state"], sections["codec"]
@@ -84,9 +90,16 @@ def manifest(*, parameters: int | None = None, **changes: Any) -> Manifest:
     if fragments > 1 or codec["name"] == "lowrank" or rules.get("average") == "radial":
         state.setdefault("layers", LAYERS)
     layout = make_layout(
-        parameters, state["chunk"], state.get("layers", []), fragments, packing, state.get("columns", []),
-        codec.get("rank", 0), exact=state.get("exact", 0), buffers=state.get("buffers", 0),
-    )  # fmt: skip
+        parameters,
+        state["chunk"],
+        state.get("layers", []),
+        fragments,
+        packing,
+        state.get("columns", []),
+        codec.get("rank", 0),
+        exact=state.get("exact", 0),
+        buffers=state.get("buffers", 0),
+    )
     digest = GlobalState.fresh(layout, start_params(parameters)).digest().hex()
     return Manifest.make("simulated", parameters=parameters, theta0=digest, **sections)
 
@@ -345,17 +358,25 @@ class Swarm:
         if self.scale is not UNSCALED:
             sizes |= {"scale": self.scale, "piece": 1 << 19}
         return StruckNetwork(
-            self._check_bound, seed=self.seed, latency=self.latency, jitter=self.jitter, upload=self.bandwidth,
-            download=self.bandwidth, **sizes,
-        )  # fmt: skip
+            self._check_bound,
+            seed=self.seed,
+            latency=self.latency,
+            jitter=self.jitter,
+            upload=self.bandwidth,
+            download=self.bandwidth,
+            **sizes,
+        )
 
     def island_for(self, name: str) -> SimulatedIsland:
         """What a peer trains with."""
         return SimulatedIsland(
-            self.layout.parameters, step_time=self.steps.get(name, 0.1), overlap=self.manifest.round.overlap > 0,
-            several=self.manifest.round.in_flight > 1, batch=self.batch,
+            self.layout.parameters,
+            step_time=self.steps.get(name, 0.1),
+            overlap=self.manifest.round.overlap > 0,
+            several=self.manifest.round.in_flight > 1,
+            batch=self.batch,
             target=np.full(self.layout.parameters, self.targets.get(name, 1.0), np.float32),
-        )  # fmt: skip
+        )
 
     def residual_of(self, life: Life) -> np.ndarray | None:
         """A peer's residual, wherever it is kept."""
@@ -395,13 +416,19 @@ class Swarm:
             self._event(name, event, fields)
 
         peer = Peer(
-            transport=transport, signer=self.signer(transport),
-            manifest=self.manifest, store=store, events=events,
+            transport=transport,
+            signer=self.signer(transport),
+            manifest=self.manifest,
+            store=store,
+            events=events,
             theta0=theta0 or (lambda: start_params(self.layout.parameters)),
-            island=island, name=name, linger=20.0 if trains else float("inf"), keep_every=self.keep_every,
+            island=island,
+            name=name,
+            linger=20.0 if trains else float("inf"),
+            keep_every=self.keep_every,
             reachable=getattr(self.hosts[name], "reachable", True),
             witnesses=self.witnesses(name) if self.witnesses is not None else None,
-        )  # fmt: skip
+        )
         if self.donors is not None:
             peer.donor._limits = self.donors
         life = Life(peer, island, self.hosts[name], handed=[0] * self.layout.fragments)
@@ -636,11 +663,12 @@ class Swarm:
         self.committed_at[commit_id] = self.network.loop.time()
         body = stored.body
         signed = {
-            vote.member for vote in stored.votes
+            vote.member
+            for vote in stored.votes
             if self.life(name).peer.signer.verify(
                 PeerId(body.seal.members[vote.member].peer), VOTE + commit_id, vote.signature
             )
-        }  # fmt: skip
+        }
         if 2 * len(signed) <= len(body.seal.members):
             self.violations.append(
                 f"round {body.round}: a commit with valid votes of {len(signed)} of {len(body.seal.members)} members"

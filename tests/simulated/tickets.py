@@ -63,9 +63,13 @@ class TicketSwarm(Swarm):
         """Return an invitation that lasts until the virtual second ``until``."""
         expires = LATEST if until is None else int(EPOCH + until)
         invitation = Invitation.issue(
-            run_id or self.manifest.run_id, owner, [signer.peer_id for signer in bootstrap_peers], uses=uses,
-            expires=expires, secret=blake3(bytes(len(self.ends))).digest(),
-        )  # fmt: skip
+            run_id or self.manifest.run_id,
+            owner,
+            [signer.peer_id for signer in bootstrap_peers],
+            uses=uses,
+            expires=expires,
+            secret=blake3(bytes(len(self.ends))).digest(),
+        )
         self.ends[invitation.ticket.id] = expires - EPOCH
         return invitation
 

@@ -63,13 +63,24 @@ class _Sabotage:
         layout = ChunkLayout(args.parameters, CHUNK)
         self.start, self.layout = start, layout
         self.manifest = Manifest.make(
-            "failed", parameters=args.parameters, theta0=GlobalState.fresh(layout, start).digest().hex(),
-            round={"inner_steps": 4, "quorum": 2, "max_group": 16, "silence": args.silence, "grace": 0.25,
-                   "weight_cap": 10**6, "first_lease": 10**6, "max_lease": 10**6},
+            "failed",
+            parameters=args.parameters,
+            theta0=GlobalState.fresh(layout, start).digest().hex(),
+            round={
+                "inner_steps": 4,
+                "quorum": 2,
+                "max_group": 16,
+                "silence": args.silence,
+                "grace": 0.25,
+                "weight_cap": 10**6,
+                "first_lease": 10**6,
+                "max_lease": 10**6,
+            },
             outer={"optimizer": "nesterov", "lr": 0.7, "momentum": 0.6},
             codec={"name": "int8", "error_feedback": 1.0},
-            state={"chunk": CHUNK, "checkpoint_every": 5}, budget={"rounds": 10**6},
-        )  # fmt: skip
+            state={"chunk": CHUNK, "checkpoint_every": 5},
+            budget={"rounds": 10**6},
+        )
         self.transports: list[HivemindTransport] = []
         self.void: set[str] = set()
         self.sealed: set[str] = set()
@@ -116,16 +127,26 @@ class _Sabotage:
             identity = self.folder / f"{index}.key"
             signer = load_or_create_identity(identity)
             transport = await HivemindTransport.create(
-                identity_path=identity, run_id=self.manifest.run_id, seeds=seeds,
+                identity_path=identity,
+                run_id=self.manifest.run_id,
+                seeds=seeds,
                 validator=RecordGate(self.manifest.run_id, signer),
-            )  # fmt: skip
+            )
             seeds = seeds or [f"{transport.addresses()[0]}/p2p/{transport.peer_id}"]
             store = Store(MemoryDisk(), self.manifest.run_id, self.layout, warn=print)
             island = SimulatedIsland(args.parameters, step_time=0.1)
-            peers.append(Peer(
-                transport=transport, signer=signer, manifest=self.manifest, store=store, theta0=self.start.copy,
-                events=self.events, island=island, linger=0.0,
-            ))  # fmt: skip
+            peers.append(
+                Peer(
+                    transport=transport,
+                    signer=signer,
+                    manifest=self.manifest,
+                    store=store,
+                    theta0=self.start.copy,
+                    events=self.events,
+                    island=island,
+                    linger=0.0,
+                )
+            )
             self.transports.append(transport)
         tasks = [asyncio.create_task(peer.run()) for peer in peers]
         began, points, told, every = time.monotonic(), [], -1, 10
@@ -139,8 +160,11 @@ class _Sabotage:
                 gc.collect()
                 daemons = [resident(pid) for t in self.transports if (pid := t.daemon_pid) is not None]
                 points.append((len(self.void), resident(os.getpid()), sum(daemons)))
-                print(f"{points[-1][0]} void, {len(self.commits)} commits, {time.monotonic() - began:.0f} s, "
-                      f"{points[-1][1]:.1f} MB, daemons {points[-1][2]:.1f} MB", flush=True)  # fmt: skip
+                print(
+                    f"{points[-1][0]} void, {len(self.commits)} commits, {time.monotonic() - began:.0f} s, "
+                    f"{points[-1][1]:.1f} MB, daemons {points[-1][2]:.1f} MB",
+                    flush=True,
+                )
         for peer in peers:
             peer.stop()
         await asyncio.gather(*tasks)
@@ -155,6 +179,10 @@ class _Sabotage:
                 wrong.append(f"the memory of the {name} grew from {a:.1f} to {b:.1f} MB")
         minutes = round((time.monotonic() - began) / 60, 1)
         return {
-            "failed_rounds": len(self.void), "commits": len(self.commits), "minutes": minutes,
-            "mb_after_warming_up_and_at_end": rows, "reasons": self.reasons, "violations": wrong,
-        }  # fmt: skip
+            "failed_rounds": len(self.void),
+            "commits": len(self.commits),
+            "minutes": minutes,
+            "mb_after_warming_up_and_at_end": rows,
+            "reasons": self.reasons,
+            "violations": wrong,
+        }

@@ -33,9 +33,12 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
             print(f"{number}: {'too late' if took is None else f'{took:.2f} s'}", flush=True)
     good = sorted(took for took in times if took is not None)
     return {
-        "repeats": args.repeat, "peers": args.peers, "median_s": good[len(good) // 2] if good else None,
-        "max_s": max(good, default=None), "violations": failed,
-    }  # fmt: skip
+        "repeats": args.repeat,
+        "peers": args.peers,
+        "median_s": good[len(good) // 2] if good else None,
+        "max_s": max(good, default=None),
+        "violations": failed,
+    }
 
 
 async def _once(folder: Path, manifest: Any, count: int) -> float | None:

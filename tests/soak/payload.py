@@ -60,9 +60,13 @@ async def _run(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
     for person in (a, b):
         person.live()
         messengers[person.peer_id] = Messenger(
-            person.transport, heard, silence=args.silence, admits=lambda peer: True,
-            refused=lambda peer, reason, fault: None, limit=1 << 16,
-        )  # fmt: skip
+            person.transport,
+            heard,
+            silence=args.silence,
+            admits=lambda peer: True,
+            refused=lambda peer, reason, fault: None,
+            limit=1 << 16,
+        )
         await messengers[person.peer_id].start()
     arrived = asyncio.Event()
     got = 0
@@ -123,8 +127,14 @@ async def _run(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
     delays = [delay for peer, found in took_by.items() for delay in found[before[peer] :]]
     beats_sent = sum(map(len, sent.values()))
     return {
-        "mbit": args.mbit, "megabytes": args.megabytes, "seconds": round(took, 1),
-        "mbit_reached": round(8 * got / took / 1e6, 2), "heartbeats": len(delays), "sent": beats_sent,
-        "delay_median_s": round(sorted(delays)[len(delays) // 2], 2), "delay_max_s": round(max(delays), 2),
-        "longest_silence_s": {name: round(value, 2) for name, value in silent.items()}, "violations": wrong,
-    }  # fmt: skip
+        "mbit": args.mbit,
+        "megabytes": args.megabytes,
+        "seconds": round(took, 1),
+        "mbit_reached": round(8 * got / took / 1e6, 2),
+        "heartbeats": len(delays),
+        "sent": beats_sent,
+        "delay_median_s": round(sorted(delays)[len(delays) // 2], 2),
+        "delay_max_s": round(max(delays), 2),
+        "longest_silence_s": {name: round(value, 2) for name, value in silent.items()},
+        "violations": wrong,
+    }

@@ -33,15 +33,27 @@ class Person:
 
         def record(expires: float) -> Record:
             return Record(
-                run=manifest.run_id, peer=transport.peer_id, issued=transport.wall(), expires=expires,
-                addresses=tuple(transport.addresses()), state="training", head=GENESIS, reachable=True,
-            )  # fmt: skip
+                run=manifest.run_id,
+                peer=transport.peer_id,
+                issued=transport.wall(),
+                expires=expires,
+                addresses=tuple(transport.addresses()),
+                state="training",
+                head=GENESIS,
+                reachable=True,
+            )
 
         self.refused: list[str] = []
         self.directory = Directory(
-            transport, signer, manifest, record=record, refused=lambda peer, reason: self.refused.append(reason),
-            changed=lambda: None, told=lambda peer, head: None, forgotten=lambda peer: None,
-        )  # fmt: skip
+            transport,
+            signer,
+            manifest,
+            record=record,
+            refused=lambda peer, reason: self.refused.append(reason),
+            changed=lambda: None,
+            told=lambda peer, head: None,
+            forgotten=lambda peer: None,
+        )
         self.tasks: list[asyncio.Task[None]] = []
 
     @classmethod

@@ -60,8 +60,9 @@ async def _run(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
         memory.append(resident(pid) if pid is not None else 0.0)
         print(
             f"{min(first + 50, args.peers)} came and went in {time.monotonic() - began:.0f} s; the seed's neighbours "
-            f"{len(seed.transport.neighbours())}, its p2pd {memory[-1]:.0f} MB", flush=True,
-        )  # fmt: skip
+            f"{len(seed.transport.neighbours())}, its p2pd {memory[-1]:.0f} MB",
+            flush=True,
+        )
     for number in range(5):
         at = time.monotonic()
         newcomer = await Person.come(folder, f"new{number}", manifest, [seed.address], require_seed=True)
@@ -84,7 +85,11 @@ async def _run(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
     neighbours = len(seed.transport.neighbours())
     await asyncio.gather(*(person.go() for person in (seed, *stayers)))
     return {
-        "peers": args.peers, "killed": sum(kills), "newcomer_s": [round(look, 2) for look in looks],
-        "forgotten_after_s": round(forgotten), "neighbours_of_seed": neighbours,
-        "p2pd_mb": [round(memory[0], 1), round(memory[-1], 1)], "violations": wrong,
-    }  # fmt: skip
+        "peers": args.peers,
+        "killed": sum(kills),
+        "newcomer_s": [round(look, 2) for look in looks],
+        "forgotten_after_s": round(forgotten),
+        "neighbours_of_seed": neighbours,
+        "p2pd_mb": [round(memory[0], 1), round(memory[-1], 1)],
+        "violations": wrong,
+    }

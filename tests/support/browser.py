@@ -57,9 +57,11 @@ class MonitorProcess:
         with theirs, socket.create_server(("127.0.0.1", 0)) as listener:
             self.url = url_of(listener)
             self.popen = subprocess.Popen(
-                [sys.executable, "-m", "atoll.monitoring.process"], stdin=theirs,
-                pass_fds=[listener.fileno()], env=os.environ | (env or {}),
-            )  # fmt: skip
+                [sys.executable, "-m", "atoll.monitoring.process"],
+                stdin=theirs,
+                pass_fds=[listener.fileno()],
+                env=os.environ | (env or {}),
+            )
             self.send(Settings(run, os.fsencode(folder), "peer", listener.fileno(), **settings))
         self.notices = b""
 

@@ -34,11 +34,18 @@ class LocalLane:
         progress = partial(progress_of_run, inner_steps=steps, rounds=1)
         self.stages = [
             StageLearner(
-                one, inner, shape, ActivationCodec(activations), host, device=torch.device(device), progress=progress,
-                samples=samples, **more,
+                one,
+                inner,
+                shape,
+                ActivationCodec(activations),
+                host,
+                device=torch.device(device),
+                progress=progress,
+                samples=samples,
+                **more,
             )
             for one, host, device in zip(specs, hosts, devices or ["cpu"] * spec.count, strict=True)
-        ]  # fmt: skip
+        ]
 
     def step(self, units, number):
         """Take the step with this number, and return its loss."""

@@ -66,9 +66,17 @@ class Run:
         count = self.layout.count if weight else 0
         due = deadline_seconds(members, self.layout, self.manifest.codec.name, self.manifest.round.silence)
         seal = Roster(
-            self.run_id, parent.head.round + 1 + salt, 0, parent.head, members[0].peer, bytes(16), members,
-            split_parts([(True, 0.0, 0.0)] * 3, count) if weight else [], False, due,
-        )  # fmt: skip
+            self.run_id,
+            parent.head.round + 1 + salt,
+            0,
+            parent.head,
+            members[0].peer,
+            bytes(16),
+            members,
+            split_parts([(True, 0.0, 0.0)] * 3, count) if weight else [],
+            False,
+            due,
+        )
         everyone = bitmap(range(3), 3)
         chunks = []
         for i in range(count):

@@ -88,9 +88,13 @@ def test_a_row_names_the_commit_of_the_code_that_was_measured(tmp_path: Path, mo
     ],
 )
 def test_wrong_options_are_named_before_anything_is_measured(
-    module: str, options: str, said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch,
+    module: str,
+    options: str,
+    said: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
-) -> None:  # fmt: skip
+) -> None:
     (tmp_path / "text").write_text("no JSON")
     (tmp_path / "object").write_text('{"a": 1}')
     monkeypatch.setattr(sys, "argv", [module, *options.replace("{}", str(tmp_path)).split()])
@@ -190,8 +194,16 @@ def test_a_round_of_a_trainer_that_encodes_is_measured_with_every_codec_that_it_
 
 @pytest.mark.parametrize(("encoded", "most"), [((100, 100), 150), ((4, 100), 0.75 * 4 + 0.75 * 100)])
 def test_the_ideal_time_counts_averages_in_the_codec_they_travel_in(encoded: tuple[int, int], most: float) -> None:
-    answers = [{"began": 0.0, "whole": 1.0, "committed": 1.0, "cpu": 0, "daemon_cpu": 0,
-                "parts": [(index, 8) for index in range(4)]}]  # fmt: skip
+    answers = [
+        {
+            "began": 0.0,
+            "whole": 1.0,
+            "committed": 1.0,
+            "cpu": 0,
+            "daemon_cpu": 0,
+            "parts": [(index, 8) for index in range(4)],
+        }
+    ]
     row = link._row(answers, [8e-6] * 4, encoded, 3 * sum(encoded), [0] * 4)
     assert row["ideal"] == pytest.approx(most)
     assert row["bytes_ratio"] == 1.0

@@ -24,10 +24,16 @@ def judge(
 ) -> list[tuple[float, float]]:
     """When groups began to stand still for too long, and for how long."""
     found, worst = stalls(
-        commits, faults, PEERS, end=end, quorum=quorum, recovers=RECOVERS,
+        commits,
+        faults,
+        PEERS,
+        end=end,
+        quorum=quorum,
+        recovers=RECOVERS,
         able=lambda group: len(group) == 1 or any(name not in hidden for name in group),
-        allowed=lambda begin, until: LIMIT, founding=founding,
-    )  # fmt: skip
+        allowed=lambda begin, until: LIMIT,
+        founding=founding,
+    )
     assert (worst > 1) == bool(found)
     return [(stall.since, stall.seconds) for stall in found]
 

@@ -49,8 +49,14 @@ def seal(t: float, number: int, members: str) -> dict[str, Any]:
 
 def commit(t: float, number: int, members: str, *, without: str = "") -> dict[str, Any]:
     shares = {member: 0.0 if member in without else 1.0 for member in members}
-    return {"t": t, "event": "commit", "round": number, "members": list(members), "id": f"{number:02x}",
-            "contributors": shares}  # fmt: skip
+    return {
+        "t": t,
+        "event": "commit",
+        "round": number,
+        "members": list(members),
+        "id": f"{number:02x}",
+        "contributors": shares,
+    }
 
 
 def test_a_schedule_follows_from_its_seed() -> None:
@@ -105,9 +111,17 @@ RULES = manifest(round={"inner_steps": 10, "grace": 0.25}).round
 def trains(until: float, steps: int) -> list[dict[str, Any]]:
     """What a node says that makes a step a second: it has made so many at 100 s, since its last contribution."""
     return [
-        {"t": t, "event": "progress", "state": "training", "steps": steps + t - 100, "tokens": 40 * (steps + t - 100),
-         "contributed": 0, "trained": float(t)} for t in range(100 - steps, int(until) + 1)
-    ]  # fmt: skip
+        {
+            "t": t,
+            "event": "progress",
+            "state": "training",
+            "steps": steps + t - 100,
+            "tokens": 40 * (steps + t - 100),
+            "contributed": 0,
+            "trained": float(t),
+        }
+        for t in range(100 - steps, int(until) + 1)
+    ]
 
 
 def test_a_commit_that_comes_too_late_is_found() -> None:
@@ -383,9 +397,10 @@ def widen(count: int) -> Any:
     def change(commit: Commit) -> Commit:
         leases = [
             msgspec.structs.replace(lease, span=msgspec.structs.replace(lease.span, count=lease.span.count + count))
-            if commit.body.seal.members[lease.member].peer == "sim-p0" else lease
+            if commit.body.seal.members[lease.member].peer == "sim-p0"
+            else lease
             for lease in commit.body.leases
-        ]  # fmt: skip
+        ]
         return msgspec.structs.replace(commit, body=msgspec.structs.replace(commit.body, leases=leases))
 
     return change

@@ -43,7 +43,10 @@ def test_it_ends_at_once_as_it_would_later(tmp_path: Path, command: str, at: str
     address = str(RunAddress(bytes(32), [f"/ip4/127.0.0.1/tcp/9/p2p/{peer}"]))
     path = os.pathsep.join([str(tmp_path), *filter(None, [os.environ.get("PYTHONPATH")])])
     done = subprocess.run(
-        [sys.executable, "-m", "atoll", command, address, "--state", str(tmp_path / "state")], capture_output=True,
-        text=True, timeout=60, env=os.environ | {"PYTHONPATH": path, "STRIKE_AT": at, "STRIKE_WITH": str(int(number))},
-    )  # fmt: skip
+        [sys.executable, "-m", "atoll", command, address, "--state", str(tmp_path / "state")],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        env=os.environ | {"PYTHONPATH": path, "STRIKE_AT": at, "STRIKE_WITH": str(int(number))},
+    )
     assert (done.returncode, done.stdout, done.stderr) == (code, "", "")

@@ -58,11 +58,17 @@ def seal_of(call: int, round: int, base: Position, rules: Manifest, *, weighed: 
     """The roster that A seals when B has entered its call."""
     members = {
         signer.peer_id: Member(
-            signer.peer_id, NONCES[signer.peer_id], WEIGHTS[signer.peer_id] if weighed else 0, 50 if weighed else 0,
-            200 if weighed else 100, 0.0, 0.0, True,
+            signer.peer_id,
+            NONCES[signer.peer_id],
+            WEIGHTS[signer.peer_id] if weighed else 0,
+            50 if weighed else 0,
+            200 if weighed else 100,
+            0.0,
+            0.0,
+            True,
         )
         for signer in (A, B)
-    }  # fmt: skip
+    }
     calling = Calling(bytes([call]) * 16, round, base.head, {B.peer_id}, seen=Shown(rules, LAYOUT, A))
     calling.entered[B.peer_id] = members[B.peer_id]
     return make_roster(calling, members[A.peer_id], coordinator=A.peer_id, manifest=rules, layout=LAYOUT)

@@ -14,9 +14,13 @@ from ..harness import Place
 
 def atoll(here: Place, *arguments: str, module: str = "atoll") -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-m", module, *arguments], env=here.environment(), capture_output=True, text=True,
-        stdin=subprocess.DEVNULL, timeout=scaled(180),
-    )  # fmt: skip
+        [sys.executable, "-m", module, *arguments],
+        env=here.environment(),
+        capture_output=True,
+        text=True,
+        stdin=subprocess.DEVNULL,
+        timeout=scaled(180),
+    )
 
 
 def key(path: Path, signer: Ed25519Signer) -> str:

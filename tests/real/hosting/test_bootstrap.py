@@ -73,9 +73,12 @@ def test_a_bootstrap_peer_restarted_at_a_new_address_finds_the_run_again(
     async def run() -> None:
         async with served(home) as address:
             peer = await HivemindTransport.create(
-                identity_path=tmp_path / IDENTITY_FILE, run_id=MANIFEST.run_id, seeds=[address], require_seed=True,
+                identity_path=tmp_path / IDENTITY_FILE,
+                run_id=MANIFEST.run_id,
+                seeds=[address],
+                require_seed=True,
                 validator=RecordGate(MANIFEST.run_id, signer),
-            )  # fmt: skip
+            )
             now = time.time()
             record = Record(
                 MANIFEST.run_id,

@@ -158,9 +158,19 @@ def test_a_returning_node_learns_the_changes_before_it_acts_on_its_saved_setting
 
     async def announcements(address):
         async with open_session(
-            address=address, state=tmp_path / "node", prefix="node", listen=(LOOPBACK,), announce=(), client_mode=True,
-            seed=0, timeout=START, data=None, echo=None, needs_data=False, defers_model=True,
-        ) as session:  # fmt: skip
+            address=address,
+            state=tmp_path / "node",
+            prefix="node",
+            listen=(LOOPBACK,),
+            announce=(),
+            client_mode=True,
+            seed=0,
+            timeout=START,
+            data=None,
+            echo=None,
+            needs_data=False,
+            defers_model=True,
+        ) as session:
             return [told.text for told in session.phases.announcements]
 
     monkeypatch.setattr(Discovery, "_greet", greet_from_afar)
@@ -176,9 +186,13 @@ def test_a_returning_node_learns_the_changes_before_it_acts_on_its_saved_setting
 def test_stages_and_an_observer_follow(tmp_path):
     key(tmp_path / "owner.key", OWNER)
     manifest = new_manifest(
-        data=text_folder(tmp_path / "text"), model=MODEL | {"layers": 2}, batch=2, stages={"count": 2},
-        round={"inner_steps": 30, "quorum": 1, "silence": silence()}, **STEERABLE,
-    ).sign(OWNER)  # fmt: skip
+        data=text_folder(tmp_path / "text"),
+        model=MODEL | {"layers": 2},
+        batch=2,
+        stages={"count": 2},
+        round={"inner_steps": 30, "quorum": 1, "silence": silence()},
+        **STEERABLE,
+    ).sign(OWNER)
     with place(tmp_path) as here:
         swarm = ArchivedSwarm(here, manifest)
         nodes = [swarm.start(f"node-{stage}", "--stage", str(stage)) for stage in range(2)]

@@ -20,9 +20,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("
 @pytest.mark.long
 def test_invited_nodes_without_open_ports_train_and_the_archive_keeps_the_result(tmp_path):
     manifest = small_manifest(
-        text_folder(tmp_path / "text"), budget={"rounds": 5}, access={"admit": "ticket", "steerable": True},
-        round={"quorum": 2, "robust": True}, outer={"group_scaling": True},
-    )  # fmt: skip
+        text_folder(tmp_path / "text"),
+        budget={"rounds": 5},
+        access={"admit": "ticket", "steerable": True},
+        round={"quorum": 2, "robust": True},
+        outer={"group_scaling": True},
+    )
     (tmp_path / "run.toml").write_text(manifest.to_toml())
     publish(DataConfig.from_table(manifest.data), tmp_path / "run.files")
     moved = str((tmp_path / "text").rename(tmp_path / "moved"))

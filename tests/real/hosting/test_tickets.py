@@ -108,9 +108,12 @@ def test_idle_streams_of_a_stranger_do_not_keep_a_newcomer_out(tmp_path, monkeyp
             async def start(name, seeds):
                 signer = load_or_create_identity(tmp_path / name)
                 transport = await HivemindTransport.create(
-                    identity_path=tmp_path / name, run_id=run.run_id, seeds=seeds,
-                    validator=RecordGate(run.run_id, signer), require_seed=True,
-                )  # fmt: skip
+                    identity_path=tmp_path / name,
+                    run_id=run.run_id,
+                    seeds=seeds,
+                    validator=RecordGate(run.run_id, signer),
+                    require_seed=True,
+                )
                 stack.push_async_callback(transport.close)
                 return transport, signer
 

@@ -33,9 +33,11 @@ def test_a_run_with_an_access_list_is_watched_from_start_to_finish(tmp_path: Pat
             (tmp_path / name).mkdir()
             ids.append(load_or_create_identity(tmp_path / name / "identity.key").peer_id)
         manifest = small_manifest(
-            text_folder(tmp_path / "text"), budget={"rounds": ROUNDS}, round={"quorum": 2, "inner_steps": 200},
+            text_folder(tmp_path / "text"),
+            budget={"rounds": ROUNDS},
+            round={"quorum": 2, "inner_steps": 200},
             access={"admit": "list", "peers": ids},
-        )  # fmt: skip
+        )
         (tmp_path / "run.toml").write_text(manifest.to_toml())
 
         def start(name, *arguments):

@@ -59,9 +59,13 @@ def test_status_is_correct_on_a_machine_with_a_wrong_clock(tmp_path: Path) -> No
         for ahead in (30, AHEAD, -60):
             path = wrong_clock(tmp_path / f"clock{ahead}", ahead)
             done = subprocess.run(
-                [sys.executable, "-m", "atoll", "status", swarm.address, "--json"], capture_output=True, text=True,
-                env=here.environment() | {"PYTHONPATH": path}, stdin=subprocess.DEVNULL, timeout=scaled(120),
-            )  # fmt: skip
+                [sys.executable, "-m", "atoll", "status", swarm.address, "--json"],
+                capture_output=True,
+                text=True,
+                env=here.environment() | {"PYTHONPATH": path},
+                stdin=subprocess.DEVNULL,
+                timeout=scaled(120),
+            )
             assert done.returncode == 0, done.stderr
             found = json.loads(done.stdout)
             assert (found["live"], found["below_quorum"]) == (2, False), done.stderr

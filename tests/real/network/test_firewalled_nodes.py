@@ -37,8 +37,22 @@ def test_three_firewalled_nodes_join_every_round_through_one_reachable_node(tmp_
             for host, name in enumerate(("open", "b", "c", "d"), 1):
                 hidden = name != "open"
                 if hidden:
-                    _run("ip", "netns", "exec", network.names[host], "iptables", "-A", "INPUT", "-i", "eth0",
-                         "-p", "tcp", "--syn", "-j", "DROP")  # fmt: skip
+                    _run(
+                        "ip",
+                        "netns",
+                        "exec",
+                        network.names[host],
+                        "iptables",
+                        "-A",
+                        "INPUT",
+                        "-i",
+                        "eth0",
+                        "-p",
+                        "tcp",
+                        "--syn",
+                        "-j",
+                        "DROP",
+                    )
                 client = ["--client"] if hidden else []
                 common = ["--device", "cpu", "--threads", "1", "--log", "quiet", *lies_at(manifest)]
                 nodes.append(start(host, name, "node", address, "--name", name, *common, *client))

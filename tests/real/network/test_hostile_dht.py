@@ -29,9 +29,12 @@ KEYS = [dht_key(RUN, bucket) for bucket in range(BUCKETS)]
 async def join(folder: Path, name: str, *seeds: HivemindTransport) -> HivemindTransport:
     signer = load_or_create_identity(folder / name)
     return await HivemindTransport.create(
-        identity_path=folder / name, run_id=RUN, validator=RecordGate(RUN, signer), require_seed=bool(seeds),
+        identity_path=folder / name,
+        run_id=RUN,
+        validator=RecordGate(RUN, signer),
+        require_seed=bool(seeds),
         seeds=[f"{seed.addresses()[0]}/p2p/{seed.peer_id}" for seed in seeds],
-    )  # fmt: skip
+    )
 
 
 def record(folder: Path, name: str) -> tuple[str, bytes]:
@@ -62,9 +65,12 @@ def test_a_hostile_dht_peer_cannot_crash_daemons_or_hide_records(tmp_path: Path)
 
             async def store(victim: HivemindTransport, subkey: bytes, value: bytes) -> list[bool]:
                 request = dht_pb2.StoreRequest(
-                    keys=[DHTID.generate(source=key).to_bytes()], subkeys=[subkey], values=[value], in_cache=[False],
+                    keys=[DHTID.generate(source=key).to_bytes()],
+                    subkeys=[subkey],
+                    values=[value],
+                    in_cache=[False],
                     expiration_time=[time.time() + 0.2],
-                )  # fmt: skip
+                )
                 stub = calls.get_stub(PeerID.from_base58(victim.peer_id))
                 return list((await stub.rpc_store(request, timeout=5)).store_ok)
 

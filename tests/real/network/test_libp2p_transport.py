@@ -1054,9 +1054,14 @@ def test_a_probe_measures_the_link_although_one_partner_is_silent(tmp_path: Path
         def prober(transport: HivemindTransport) -> Prober:
             others = [other.peer_id for other in transports if other is not transport]
             return Prober(
-                transport, Rates(transport.now()), room=lambda: 60.0, partners=lambda: others, known=lambda peer: True,
-                refused=lambda peer, reason, fault: refused.append((peer, fault)), events=told,
-            )  # fmt: skip
+                transport,
+                Rates(transport.now()),
+                room=lambda: 60.0,
+                partners=lambda: others,
+                known=lambda peer: True,
+                refused=lambda peer, reason, fault: refused.append((peer, fault)),
+                events=told,
+            )
 
         try:
             me, *others = [prober(transport) for transport in transports]

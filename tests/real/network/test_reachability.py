@@ -151,9 +151,11 @@ def test_dial_back_detects_a_firewall_and_its_removal(tmp_path: Path, vpn: bool)
 
     def start(name: str, *arguments: str) -> Callable[[], Any]:
         process = subprocess.Popen(
-            [sys.executable, "-c", PEER, str(tmp_path / name), *arguments], stdout=subprocess.PIPE, text=True,
+            [sys.executable, "-c", PEER, str(tmp_path / name), *arguments],
+            stdout=subprocess.PIPE,
+            text=True,
             preexec_fn=partial(enter, networks[name]),
-        )  # fmt: skip
+        )
         processes.append(process)
         assert process.stdout is not None
         return lambda: json.loads(process.stdout.readline())

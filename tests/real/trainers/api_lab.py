@@ -33,9 +33,18 @@ class Lab:
             options = {"inner_steps": 12, "rounds": 5} | options
             atoll.create_run(model, manifest, key=self.folder / "owner.key", settings=settings, **options)
         peer = self.bootstrap = self.command(
-            f"{name}-bootstrap", "bootstrap", "--manifest", manifest, "--listen", LOOPBACK, "--address-file", address,
-            "--state", self.folder / f"{name}-bootstrap", *flags,
-        )  # fmt: skip
+            f"{name}-bootstrap",
+            "bootstrap",
+            "--manifest",
+            manifest,
+            "--listen",
+            LOOPBACK,
+            "--address-file",
+            address,
+            "--state",
+            self.folder / f"{name}-bootstrap",
+            *flags,
+        )
         peer.wait("the address", address.exists)
         return f"@{address}"
 

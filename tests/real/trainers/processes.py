@@ -30,9 +30,10 @@ def together(a: Process, b: Process, since: float) -> list[Event]:
         return []
     peers = {a.peer, b.peer}
     return [
-        event for event in a.all("commit")
+        event
+        for event in a.all("commit")
         if event["t"] > since and all(event["contributors"].get(peer, 0) > 0 for peer in peers)
-    ]  # fmt: skip
+    ]
 
 
 def child_with(code, tmp_path, monkeypatch):

@@ -128,9 +128,17 @@ def run(body: Callable[[Bench], Awaitable[None]], device: str, **rules: Any) -> 
         coding, why = coding_of(manifest, "device", device)
         assert not why
         island = await TrainerProcess.start(
-            CONFIG, DataConfig(), InnerConfig.from_table({"batch": 4}), 20, 10, device=device, threads=1,
-            overlap=manifest.round.overlap > 0, coding=coding, log=events,
-        )  # fmt: skip
+            CONFIG,
+            DataConfig(),
+            InnerConfig.from_table({"batch": 4}),
+            20,
+            10,
+            device=device,
+            threads=1,
+            overlap=manifest.round.overlap > 0,
+            coding=coding,
+            log=events,
+        )
         try:
             assert events.named("trainer")[0]["encode"] == "device"
             assert events.named("trainer")[0]["device"] == device
@@ -590,9 +598,17 @@ def test_a_child_that_runs_out_of_memory_while_it_trains_leaves_encoding_to_the_
         coding, _ = coding_of(signed(overlap=5), "device", "cpu")
         events = Events()
         island = await TrainerProcess.start(
-            CONFIG, DataConfig(), InnerConfig.from_table({"batch": 4}), 20, 10, device="cpu", threads=1, overlap=True,
-            coding=coding, log=events,
-        )  # fmt: skip
+            CONFIG,
+            DataConfig(),
+            InnerConfig.from_table({"batch": 4}),
+            20,
+            10,
+            device="cpu",
+            threads=1,
+            overlap=True,
+            coding=coding,
+            log=events,
+        )
         try:
             await until(lambda: len(events.named("trainer")) == 2)
             assert [event["encode"] for event in events.named("trainer")] == ["device", "host"]
@@ -614,9 +630,17 @@ def test_auto_is_the_host_on_a_cpu() -> None:
         assert coding is not None
         events = Events()
         island = await TrainerProcess.start(
-            CONFIG, DataConfig(), InnerConfig.from_table({"batch": 4}), 20, 10, device="cpu", threads=1, overlap=True,
-            coding=coding, log=events,
-        )  # fmt: skip
+            CONFIG,
+            DataConfig(),
+            InnerConfig.from_table({"batch": 4}),
+            20,
+            10,
+            device="cpu",
+            threads=1,
+            overlap=True,
+            coding=coding,
+            log=events,
+        )
         try:
             assert events.named("trainer")[0]["encode"] == "host"
             assert not events.named("warning")
@@ -657,13 +681,17 @@ def test_two_nodes_of_which_one_encodes_on_its_device(device: str, tmp_path: Pat
             for process in (host, other):
                 process.wait(
                     "two commits with both contributions",
-                    lambda: sum(
-                        event["round"] > since and min(event["contributors"].values(), default=0) == 1
-                        and len(event["contributors"]) == 2
-                        for event in host.all("commit")
-                    ) >= 2,
+                    lambda: (
+                        sum(
+                            event["round"] > since
+                            and min(event["contributors"].values(), default=0) == 1
+                            and len(event["contributors"]) == 2
+                            for event in host.all("commit")
+                        )
+                        >= 2
+                    ),
                     90,
-                )  # fmt: skip
+                )
 
         contributes(0)
         assert other.all("trainer")[0]["encode"] == "device"

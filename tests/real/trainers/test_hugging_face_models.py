@@ -87,9 +87,13 @@ def test_the_readme_swarm_and_export_commands_fine_tune_a_hub_model(tmp_path, mo
     with place(tmp_path) as here:
         for command in (f"{swarm} --rounds 2 --inner-steps 2 --context 32 --lr 1e-3", export):
             done = subprocess.run(
-                [sys.executable, "-m", "atoll", *command.split()], cwd=tmp_path, capture_output=True, text=True,
-                env=here.environment() | {"ATOLL_CACHE": str(tmp_path / "cache")}, timeout=800,
-            )  # fmt: skip
+                [sys.executable, "-m", "atoll", *command.split()],
+                cwd=tmp_path,
+                capture_output=True,
+                text=True,
+                env=here.environment() | {"ATOLL_CACHE": str(tmp_path / "cache")},
+                timeout=800,
+            )
             assert done.returncode == 0, done.stdout + done.stderr
     report = json.loads((tmp_path / "run/report.json").read_text())
     assert report["digests_equal"]

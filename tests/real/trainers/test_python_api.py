@@ -324,9 +324,15 @@ def test_a_torchrun_world_is_one_peer(lab, monkeypatch):  # noqa: F811
     (lab.folder / "ranks.py").write_text(TORCHRUN)
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(ROOT), *sys.path]))
     world = lab.command(
-        "world", "--nproc-per-node=2", "--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1",
-        lab.folder / "ranks.py", lab.folder, module=("torch.distributed.run",),
-    )  # fmt: skip
+        "world",
+        "--nproc-per-node=2",
+        "--rdzv-backend=c10d",
+        "--rdzv-endpoint=127.0.0.1:0",
+        "--local-addr=127.0.0.1",
+        lab.folder / "ranks.py",
+        lab.folder,
+        module=("torch.distributed.run",),
+    )
     model = Net()
 
     def single():

@@ -70,9 +70,14 @@ def test_a_lora_node_takes_over_the_batch_of_one_that_leaves(tmp_path, monkeypat
     model = {"source": "hf", "name": str(tiny_models.write_model(tmp_path / "model", "llama")), "context": 16}
     rules = {"nodes": 2, "quorum": 1, "inner_steps": 30, "silence": silence()}
     manifest = new_manifest(
-        "lora", data=tiny_models.write_corpus(tmp_path / "text"), model=model | {"lora_rank": 2}, inner={"batch": 3},
-        round=rules, access={"steerable": True}, rounds=10_000,
-    ).sign(OWNER)  # fmt: skip
+        "lora",
+        data=tiny_models.write_corpus(tmp_path / "text"),
+        model=model | {"lora_rank": 2},
+        inner={"batch": 3},
+        round=rules,
+        access={"steerable": True},
+        rounds=10_000,
+    ).sign(OWNER)
     publish(list(Tables.of(manifest.model_dump()).model.pins().values()), tmp_path / "run.files")
     with place(tmp_path) as here:
         environment = here.environment

@@ -389,8 +389,10 @@ def test_what_was_kept_is_taken_up_by_another_process() -> None:
             second.restore(kept)
             progress = second.progress()
             assert (progress.steps, progress.tokens, progress.units) == (
-                snapshot.steps, snapshot.tokens, snapshot.units
-            )  # fmt: skip
+                snapshot.steps,
+                snapshot.tokens,
+                snapshot.units,
+            )
             assert progress.leased == snapshot.leased // 4 * 4
             second.local[:] = theta
             await second.resume(reload=True, spent=0, outer_step=0)
@@ -571,9 +573,11 @@ def test_a_child_that_hangs_is_noticed_though_nobody_asks_it_anything(monkeypatc
             assert time.monotonic() - stopped < island._supervisor._watchdog.limit + scaled(5)
             before = island.progress().steps
             assert before > 30
-            await until(lambda count=count, before=before: (  # type: ignore[misc]
-                island.restarts == count and island.progress().steps > before + 10
-            ))  # fmt: skip
+            await until(
+                lambda count=count, before=before: (  # type: ignore[misc]
+                    island.restarts == count and island.progress().steps > before + 10
+                )
+            )
         assert [fields["message"] for fields in events.named("warning")] != []
         assert all("It hangs" in fields["message"] for fields in events.named("warning"))
         for ended in events.named("ended"):

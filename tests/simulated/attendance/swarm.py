@@ -126,10 +126,19 @@ class ModelledSwarm:
         work = Work(tokens / self.seated, found.job.step_time, 1, 1, 1e6)
         self.rows.append(
             CommitRow(
-                height, str(height), str(height - 1), height, step, self._tokens, self._tokens, time,
-                found.round.seconds, {}, work=dict.fromkeys(map(str, range(self.seated)), work),
+                height,
+                str(height),
+                str(height - 1),
+                height,
+                step,
+                self._tokens,
+                self._tokens,
+                time,
+                found.round.seconds,
+                {},
+                work=dict.fromkeys(map(str, range(self.seated)), work),
             )
-        )  # fmt: skip
+        )
         self.commits.append(Commit((time - self.case.start) / DAY, step, self._tokens, factor, self.manifest))
 
     def _predict(self, seated):
@@ -139,14 +148,27 @@ class ModelledSwarm:
         context = manifest.model["context"]
         job = Job(
             ModelShape.from_parameters(manifest.state.parameters, context=context),
-            (Machine(seated, CARD, 1, UP, DOWN, None, True, self._speed),), 1, "adamw", step_time=batch * context,
-            silence=rules.silence, pace=rules.pace, relay=SERVER_RATE, helper=SERVER_RATE * rules.helpers,
-            is_checked=rules.is_checked, counts_tokens=manifest.is_elastic,
-        )  # fmt: skip
+            (Machine(seated, CARD, 1, UP, DOWN, None, True, self._speed),),
+            1,
+            "adamw",
+            step_time=batch * context,
+            silence=rules.silence,
+            pace=rules.pace,
+            relay=SERVER_RATE,
+            helper=SERVER_RATE * rules.helpers,
+            is_checked=rules.is_checked,
+            counts_tokens=manifest.is_elastic,
+        )
         settings = Settings(
-            batch, rules.inner_steps, manifest.codec.name, rules.fragments, rules.overlap, rules.max_group,
-            density=manifest.codec.density, nodes=rules.nodes,
-        )  # fmt: skip
+            batch,
+            rules.inner_steps,
+            manifest.codec.name,
+            rules.fragments,
+            rules.overlap,
+            rules.max_group,
+            density=manifest.codec.density,
+            nodes=rules.nodes,
+        )
         return predict(job, settings)
 
     def survey(self):

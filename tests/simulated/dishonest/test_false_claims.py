@@ -582,9 +582,17 @@ def joint_commit(
     members = [Member(member, bytes(16), 0 if leases else 100, 1, salt, 0.0, 0.0, True) for member in ids]
     deadline = deadline_seconds(members, first.layout, rules.codec.name, rules.round.silence)
     seal = Roster(
-        rules.run_id, position.head.round + 1, 0, position.head, ids[0], bytes(16), members,
-        [] if leases else [Partition(0, 0, count)], leases, deadline,
-    )  # fmt: skip
+        rules.run_id,
+        position.head.round + 1,
+        0,
+        position.head,
+        ids[0],
+        bytes(16),
+        members,
+        [] if leases else [Partition(0, 0, count)],
+        leases,
+        deadline,
+    )
     hashes = [bytes([index]) * 32 if junk is None else hash_chunk(junk) for index in range(0 if leases else count)]
     chunks = [ChunkEntry(digest, bitmap([0, 1], 2)) for digest in hashes]
     body = make_body(seal, hash_of(seal), position, state, chunks, rules, first.layout)

@@ -115,9 +115,10 @@ def test_random_data_on_round_streams_gets_no_honest_peer_blamed(
     assert len(swarm.attack.rosters) == 3
     assert len(swarm.commits) >= 4
     blamed = [
-        fields for _, name, fields in swarm.named("refused")
+        fields
+        for _, name, fields in swarm.named("refused")
         if name in HONEST and fields["peer"] != swarm.ids[HOSTILE] and "one of the two" not in fields["reason"]
-    ]  # fmt: skip
+    ]
     assert [fields for fields in blamed if fields["fault"] == "hostile"] == []
 
 
@@ -367,9 +368,7 @@ def test_a_reducer_that_stalls_and_then_delays_its_successor_is_dropped(monkeypa
     """The part is begun anew late: were it waited for until the cut-off, the others' chunks would miss that, too."""
     rate = 16e6
     rules = {"budget": {"rounds": 40}, "state": {"chunk": 8192}, "round": {"quorum": 3}}
-    swarm = Swarm(
-        manifest(parameters=4 * 32 * 8192, **rules), seed=1, bandwidth=rate, latency=0.0005, window=16384
-    )  # fmt: skip
+    swarm = Swarm(manifest(parameters=4 * 32 * 8192, **rules), seed=1, bandwidth=rate, latency=0.0005, window=16384)
     for name in [*HONEST, HOSTILE]:
         swarm.add(name)
     hostile, loop = swarm.hosts[HOSTILE].peer_id, swarm.network.loop

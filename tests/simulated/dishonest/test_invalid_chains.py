@@ -53,10 +53,17 @@ def forge(peer: Peer, parent: Position, state: bytes, *, weight: int = 0) -> tup
         payload = bytes(peer.replica.averages.encode(np.zeros(layout.size(index), np.float32)))
         chunks.append(pack(index, bitmap([0, 1], 2), 2 * weight, payload))
     seal = Roster(
-        rules.run_id, parent.head.round + 1, 0, parent.head, LIARS[0], bytes(16), members,
-        [Partition(0, 0, layout.count)] if weight else [], not weight,
+        rules.run_id,
+        parent.head.round + 1,
+        0,
+        parent.head,
+        LIARS[0],
+        bytes(16),
+        members,
+        [Partition(0, 0, layout.count)] if weight else [],
+        not weight,
         deadline_seconds(members, layout, rules.codec.name, rules.round.silence),
-    )  # fmt: skip
+    )
     entries = [ChunkEntry(hash_chunk(data), bitmap([0, 1], 2)) for data in chunks]
     body = make_body(seal, hash_of(seal), parent, state, entries, rules, layout)
     signed = vote_bytes(hash_of(body))

@@ -114,11 +114,20 @@ class Group:
         self.watch(transport)
         started = transport.now()
         self.reducer = Reducer(
-            transport, self.layout, self.codec, self.members, 0, self.part, merging=self.merging, silence=SILENCE,
-            cutoff=started + 60, sink=lambda index, data, digest: self.averages["reducer"].append(data),
-            refused=lambda member, reason, fault: self.refused.append((member, fault)), floor=lambda: started,
+            transport,
+            self.layout,
+            self.codec,
+            self.members,
+            0,
+            self.part,
+            merging=self.merging,
+            silence=SILENCE,
+            cutoff=started + 60,
+            sink=lambda index, data, digest: self.averages["reducer"].append(data),
+            refused=lambda member, reason, fault: self.refused.append((member, fault)),
+            floor=lambda: started,
             silent=lambda member: 0.0,
-        )  # fmt: skip
+        )
         reducer = self.reducer
 
         async def serve(stream: Stream) -> None:
@@ -172,10 +181,20 @@ class Group:
             return self.codec.encode(self.values(me, index), out)
 
         await exchange(
-            stream, Hello(self.seal, bytes(64), 0, COUNT, progress.due), ROSTER, progress, transport=transport,
-            layout=self.layout, codec=self.codec, members=self.members, me=me, merging=self.merging, silence=SILENCE,
-            own=own, sink=lambda index, data, digest: self.averages[name].append(data),
-        )  # fmt: skip
+            stream,
+            Hello(self.seal, bytes(64), 0, COUNT, progress.due),
+            ROSTER,
+            progress,
+            transport=transport,
+            layout=self.layout,
+            codec=self.codec,
+            members=self.members,
+            me=me,
+            merging=self.merging,
+            silence=SILENCE,
+            own=own,
+            sink=lambda index, data, digest: self.averages[name].append(data),
+        )
 
     def run(self) -> None:
         async def main() -> None:

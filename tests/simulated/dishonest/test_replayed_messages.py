@@ -68,9 +68,7 @@ def run(make: Callable[..., Manifest] = manifest, **rules: Any) -> Manifest:
 class Haunted(Swarm):
     """Three honest peers, all of whom a round needs, and one that remembers what it has heard."""
 
-    def __init__(
-        self, rules: Manifest | None = None, *, trains: bool = True, step: float = 0.1, seed: int = 1
-    ) -> None:  # fmt: skip
+    def __init__(self, rules: Manifest | None = None, *, trains: bool = True, step: float = 0.1, seed: int = 1) -> None:
         super().__init__(rules or run(), seed=seed, steps=dict.fromkeys([*HONEST, HOSTILE], step))
         self.heard: list[Control] = []
         for name in HONEST:
@@ -144,8 +142,10 @@ def hellos(heard: list[Control]) -> list[Hello]:
     """Those that go with the seals among these messages."""
     return [
         Hello(message.seal, message.signature, part.first, part.count, part.first)
-        for message in heard if isinstance(message, SignedRoster) for part in message.seal.parts
-    ]  # fmt: skip
+        for message in heard
+        if isinstance(message, SignedRoster)
+        for part in message.seal.parts
+    ]
 
 
 async def greet_again(swarm: Haunted, heard: list[Control]) -> None:

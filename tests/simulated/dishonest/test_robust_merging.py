@@ -120,9 +120,14 @@ def test_groups_share_the_step_and_a_joiner_and_a_restart_keep_up(rules):
 def with_two_fast(codec, rules, targets=None):
     """Return a finished strict run of eight peers, of which two are four times as fast and have that allowance."""
     swarm = swarm_of(
-        8, targets=targets, steps={"p0": 0.025, "p1": 0.025}, codec={"name": codec}, inner={"batch": 4},
-        round={"robust": True, "allowance": 4, "strict": True, **rules}, budget={"rounds": 5},
-    )  # fmt: skip
+        8,
+        targets=targets,
+        steps={"p0": 0.025, "p1": 0.025},
+        codec={"name": codec},
+        inner={"batch": 4},
+        round={"robust": True, "allowance": 4, "strict": True, **rules},
+        budget={"rounds": 5},
+    )
     run(swarm)
     return swarm
 

@@ -44,10 +44,19 @@ def trained(protocol: int, step_times: list[float], rounds: int, push: float = 0
     """Play a run with a divided batch, whose first two nodes drift by ``push``."""
     nodes, each = len(step_times), STEPS * BATCH
     rules = {
-        "nodes": nodes, "by": "tokens", "every": nodes * each * TOKENS, "grace": 0.0, "robust": True, "allowance": 1,
-        "quorum": 3, "pace": "majority", "stale": "shorten", "weight_cap": 8 * nodes * each * TOKENS,
-        "first_lease": 2 * each, "max_lease": 2 * nodes * each,
-    } | changes.pop("round", {})  # fmt: skip
+        "nodes": nodes,
+        "by": "tokens",
+        "every": nodes * each * TOKENS,
+        "grace": 0.0,
+        "robust": True,
+        "allowance": 1,
+        "quorum": 3,
+        "pace": "majority",
+        "stale": "shorten",
+        "weight_cap": 8 * nodes * each * TOKENS,
+        "first_lease": 2 * each,
+        "max_lease": 2 * nodes * each,
+    } | changes.pop("round", {})
     run = manifest(round=rules, model={"context": TOKENS}, inner={"batch": BATCH}, budget={"rounds": rounds}, **changes)
 
     class Noisy(Swarm):

@@ -56,8 +56,9 @@ class Leader:
         around = self.round.around
         chunks = [
             ChunkEntry(digest, unpack(self.round.state.averages.held[digest]).contributors)
-            for digest in self.round.state.averages.chunks if digest is not None
-        ]  # fmt: skip
+            for digest in self.round.state.averages.chunks
+            if digest is not None
+        ]
         return self.of(chunks, around.replica._digest.result())  # type: ignore[union-attr]
 
     def of(self, chunks: list[ChunkEntry], state: bytes | None = None) -> Body:

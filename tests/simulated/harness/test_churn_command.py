@@ -294,9 +294,13 @@ def test_a_signal_ends_the_command_without_waiting_for_running_seeds(jobs: str, 
         jobs,
     ]
     with subprocess.Popen(
-        [sys.executable, "-m", "tests.churn", *given, "--json", str(file)], cwd=Path(__file__).parents[3], text=True,
-        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True,
-    ) as process:  # fmt: skip
+        [sys.executable, "-m", "tests.churn", *given, "--json", str(file)],
+        cwd=Path(__file__).parents[3],
+        text=True,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        start_new_session=True,
+    ) as process:
         try:
             assert process.stdout.readline().startswith("seed 0")
             os.killpg(process.pid, number)

@@ -120,10 +120,11 @@ def test_samples_of_a_partial_contribution_averaged_twice_are_detected(swarm: Sw
     (newest, _), (older, commit) = averages(swarm)[:2]
     inside = next(i for i, m in enumerate(commit.body.seal.members) if swarm.name_of(m.peer) == "p0")
     chunks = [
-        msgspec.structs.replace(entry, contributors=bytes([entry.contributors[0] & ~(1 << inside)]) if index % 2 else
-                                entry.contributors)
+        msgspec.structs.replace(
+            entry, contributors=bytes([entry.contributors[0] & ~(1 << inside)]) if index % 2 else entry.contributors
+        )
         for index, entry in enumerate(commit.body.chunks)
-    ]  # fmt: skip
+    ]
     body = msgspec.structs.replace(commit.body, chunks=chunks)
     swarm.commits[older] = msgspec.structs.replace(commit, body=body)
     roster = swarm.commit_rosters[hash_of(body)] = swarm.commit_rosters[older]

@@ -368,11 +368,17 @@ def test_the_anchor_command_finds_the_head_of_a_run_with_fragments() -> None:
     async def program(transport: SimTransport) -> None:
         records = [
             Record(
-                run=swarm.manifest.run_id, peer=str(swarm.hosts[name].peer_id), issued=1, expires=61, addresses=(),
-                state="training", head=GENESIS, reachable=True,
+                run=swarm.manifest.run_id,
+                peer=str(swarm.hosts[name].peer_id),
+                issued=1,
+                expires=61,
+                addresses=(),
+                state="training",
+                head=GENESIS,
+                reachable=True,
             )
             for name in LEFT
-        ]  # fmt: skip
+        ]
         address = RunAddress(swarm.manifest.run_id, [f"/ip4/127.0.0.1/tcp/9/p2p/{OWNER.peer_id}"])
         found.append(await find(transport, swarm.manifest, OWNER, Snapshot(address, tuple(records), 0), None, 5.0))
 

@@ -95,10 +95,14 @@ def test_each_bad_ticket_is_refused_with_its_reason_while_the_run_continues():
         revoked = swarm.issue()
         swarm.revoke(revoked)
         tickets = {
-            "missing": None, "expired": swarm.issue(until=1), "revoked": revoked, "overused": swarm.invitations["a"],
-            "foreign": swarm.issue(owner=SECOND), "foreign run": swarm.issue(run_id=bytes(32)),
+            "missing": None,
+            "expired": swarm.issue(until=1),
+            "revoked": revoked,
+            "overused": swarm.invitations["a"],
+            "foreign": swarm.issue(owner=SECOND),
+            "foreign run": swarm.issue(run_id=bytes(32)),
             "overused reader": swarm.issue(uses=0),
-        }  # fmt: skip
+        }
         for name, invitation in tickets.items():
             join(swarm, name, invitation)
         join(swarm, "c", swarm.issue())
@@ -119,9 +123,13 @@ def test_a_peer_that_skips_its_own_checks_is_refused_by_the_others(target):
         renamed = msgspec.structs.replace(seen.claim, peer=transport.peer_id)
         foreign = make_claim(RUN.run_id, swarm.issue(owner=SECOND), transport.peer_id)
         shown = [
-            (None, None), (seen, None), (None, seen.claim), (None, renamed), (None, foreign),
+            (None, None),
+            (seen, None),
+            (None, seen.claim),
+            (None, renamed),
+            (None, foreign),
             (msgspec.structs.replace(seen, claim=renamed), None),
-        ]  # fmt: skip
+        ]
         answers = []
         for badge, claim in shown:
             stream = await transport.open(target, PROTOCOL, timeout=2)

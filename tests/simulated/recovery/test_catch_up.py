@@ -364,8 +364,9 @@ def test_a_fast_forward_on_the_same_chain_keeps_local_progress(rules: dict[str, 
     first = contributions(swarm, "p2", at)[0]
     (brought,) = [
         swarm.contributions["p2", swarm.commit_rosters[bytes.fromhex(fields["id"])].hex()]
-        for when, name, fields in swarm.named("commit") if (when, name) == (first, "p2")
-    ]  # fmt: skip
+        for when, name, fields in swarm.named("commit")
+        if (when, name) == (first, "p2")
+    ]
     assert brought.steps > 30, "the steps of two rounds"
 
 

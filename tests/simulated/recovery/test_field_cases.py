@@ -174,8 +174,9 @@ def test_a_newcomer_trains_within_the_documented_number_of_rounds(
     state = {"chunk": chunk, "checkpoint_every": checkpoint_every}
     swarm = Swarm(
         manifest(round=rules, codec={"name": "sparse"}, state=state, budget={"rounds": 10**6}),
-        steps=dict.fromkeys(["p0", "p1", "late"], 0.5), donors=Limits(hold=2 * 3.8),
-    )  # fmt: skip
+        steps=dict.fromkeys(["p0", "p1", "late"], 0.5),
+        donors=Limits(hold=2 * 3.8),
+    )
     for name in ("p0", "p1"):
         swarm.add(name)
     loop = swarm.network.loop

@@ -42,8 +42,9 @@ def contributed(swarm: Swarm, name: str, since: float) -> int:
     """Commits since then that averaged something of a peer."""
     return sum(
         swarm.committed_at[hash_of(commit.body)] > since and any(who == name and units for who, units in brought)
-        for commit in swarm.commits.values() for brought in [swarm.brought(commit)]
-    )  # fmt: skip
+        for commit in swarm.commits.values()
+        for brought in [swarm.brought(commit)]
+    )
 
 
 @pytest.mark.long_after(1)

@@ -301,10 +301,11 @@ def test_a_peer_without_samples_rejoins_a_roster_soon_after_a_partition(seed: in
         for name in few:
             back = min(at for at, who, _ in swarm.named("resync") if who == name and at > healed)
             waited[name] = min(
-                swarm.committed_at[i] - back for i, commit in swarm.commits.items()
+                swarm.committed_at[i] - back
+                for i, commit in swarm.commits.items()
                 if swarm.committed_at[i] > back
                 and any(swarm.name_of(member.peer) == name for member in commit.body.seal.members)
-            )  # fmt: skip
+            )
 
     swarm.network.run(main())
     print(waited)
@@ -610,9 +611,11 @@ def test_peers_without_a_place_in_a_long_round_wait_for_its_end() -> None:
     """Rounds of 10T, and three times as many peers as a group holds. Those left out took the leader for one that does
     not call, put it off for a while, and called themselves: 2.4 rosters for each commit, all but one in vain."""
     rules = manifest(
-        parameters=500_000, state={"chunk": 8192}, budget={"rounds": 30},
+        parameters=500_000,
+        state={"chunk": 8192},
+        budget={"rounds": 30},
         round={"max_group": 4, "inner_steps": 160, "first_lease": 2000, "max_lease": 4000},
-    )  # fmt: skip
+    )
     wrongly: list[tuple[str, PeerId]] = []
     with scaled(10):
         swarm = Swarm(rules, seed=1, bandwidth=40e3, window=1 << 15)

@@ -52,9 +52,11 @@ def test_a_partition_that_heals_ends_in_one_head(
     rules = {"quorum": quorum, "silence": SILENCE, "inner_steps": STEPS, "grace": GRACE}
     steps = dict.fromkeys(left, STEP) | dict.fromkeys(right, STEP * slower)
     swarm = Swarm(
-        manifest(budget={"rounds": 10**6}, round=rules, state={"checkpoint_every": 10}), seed=seed, latency=latency,
+        manifest(budget={"rounds": 10**6}, round=rules, state={"checkpoint_every": 10}),
+        seed=seed,
+        latency=latency,
         steps=steps,
-    )  # fmt: skip
+    )
     for name in names:
         swarm.add(name)
     allowed = bound(away, latency, slower)
@@ -63,8 +65,9 @@ def test_a_partition_that_heals_ends_in_one_head(
         """Whether peers of both sides have been in a commit."""
         rosters = (
             {swarm.name_of(member.peer) for member in commit.body.seal.members}
-            for commit_id, commit in swarm.commits.items() if swarm.committed_at[commit_id] > since
-        )  # fmt: skip
+            for commit_id, commit in swarm.commits.items()
+            if swarm.committed_at[commit_id] > since
+        )
         return any(members & {*left} and members & {*right} for members in rosters)
 
     async def main() -> tuple[float, float]:

@@ -67,8 +67,10 @@ def test_a_crash_loses_only_unsaved_inner_steps(power_cut: bool, back: float) ->
     again = {unit for span in second.island.used for unit in span}  # type: ignore[union-attr]
     averaged = [
         {unit for span in units for unit in span}
-        for commit in swarm.chain(swarm.best_head().id) for name, units in swarm.brought(commit) if name == "p1"
-    ]  # fmt: skip
+        for commit in swarm.chain(swarm.best_head().id)
+        for name, units in swarm.brought(commit)
+        if name == "p1"
+    ]
     late = next(units for units in averaged if units & again)
     kept = len(late & before - again)
     # 15 s of training, of which the last KEEP may be missing.
@@ -100,9 +102,12 @@ def test_a_clean_shutdown_loses_no_inner_steps() -> None:
     islands = [life.island for life in swarm.lives["p1"]]
     used = sum(len(span) for island in islands for span in island.used)  # type: ignore[union-attr]
     averaged = [
-        len(span) for commit in swarm.chain(swarm.best_head().id)
-        for name, units in swarm.brought(commit) if name == "p1" for span in units
-    ]  # fmt: skip
+        len(span)
+        for commit in swarm.chain(swarm.best_head().id)
+        for name, units in swarm.brought(commit)
+        if name == "p1"
+        for span in units
+    ]
     assert sum(averaged) == used
 
 

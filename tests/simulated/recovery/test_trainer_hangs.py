@@ -61,9 +61,10 @@ def test_a_hung_trainer_in_a_quorum_of_two_delays_the_run_for_a_bounded_time(fra
         inner = H * STEP * 1.25
         back = NOTICED + START  # another child trains
         together = [
-            at for at, name, fields in swarm.named("commit")
+            at
+            for at, name, fields in swarm.named("commit")
             if name == "p0" and at > struck[0] + overlap * STEP and all(fields["contributors"].values())
-        ]  # fmt: skip
+        ]
         bound = back + inner + (voids + 1) * (deadline + 3 * SILENCE)
         # One that was under way, and had all that it needs of this peer, may end first.
         waits = [b - a for a, b in zip([struck[0], *together], together, strict=False)]

@@ -309,9 +309,10 @@ def test_new_and_restarted_peers_contribute_to_every_fragment() -> None:
     run(swarm, names=["p0", "p1", "p2"])
     for late in ("late", "p1"):
         found = {
-            f["fragment"] for _, _, f in swarm.named("commit")
+            f["fragment"]
+            for _, _, f in swarm.named("commit")
             if f["outer_step"] > 12 and f["contributors"].get(f"sim-{late}", 0) > 0
-        }  # fmt: skip
+        }
         assert found == {0, 1, 2}
     swarm.check_samples()
     assert swarm.violations == []
@@ -359,9 +360,13 @@ def test_messages_for_an_invalid_outer_step_slot_or_parent_are_refused() -> None
     with pytest.raises(PeerMisbehaved, match="is due"):
         check_roster(msgspec.structs.replace(body.seal, leases=True), rules, layout)
     for change in (
-        {"height": body.height + 1}, {"height": body.seal.base.height + 1}, {"outer_step": body.outer_step + 1},
-        {"parent": body.seal.base.id}, {"weight": 0}, {"round": body.round + 1},
-    ):  # fmt: skip
+        {"height": body.height + 1},
+        {"height": body.seal.base.height + 1},
+        {"outer_step": body.outer_step + 1},
+        {"parent": body.seal.base.id},
+        {"weight": 0},
+        {"round": body.round + 1},
+    ):
         with pytest.raises(PeerMisbehaved):
             check_both(msgspec.structs.replace(body, **change), parent, rules, layout)
     # From the last regular round on there is one at a time.

@@ -25,10 +25,19 @@ STEPS, BATCH, TOKENS = 20, 4, 10
 def planned(nodes=4, rounds=12, batch=BATCH, **rules):
     each = STEPS * batch
     rules = {
-        "nodes": nodes, "max_group": 3 * nodes, "by": "tokens", "every": nodes * each * TOKENS, "grace": 0.0,
-        "robust": True, "allowance": 1, "pace": "majority", "stale": "shorten", "weight_cap": 8 * nodes * each * TOKENS,
-        "first_lease": 2 * each, "max_lease": 2 * nodes * each,
-    } | rules  # fmt: skip
+        "nodes": nodes,
+        "max_group": 3 * nodes,
+        "by": "tokens",
+        "every": nodes * each * TOKENS,
+        "grace": 0.0,
+        "robust": True,
+        "allowance": 1,
+        "pace": "majority",
+        "stale": "shorten",
+        "weight_cap": 8 * nodes * each * TOKENS,
+        "first_lease": 2 * each,
+        "max_lease": 2 * nodes * each,
+    } | rules
     return manifest(
         round=rules, model={"context": TOKENS}, inner={"batch": batch}, budget={"rounds": rounds}, state={"chunk": 512}
     )

@@ -140,9 +140,11 @@ def test_the_peak_of_the_traffic_falls_by_the_number_of_fragments(tau: int) -> N
     for fragments in (1, 3):
         layers = {"layers": [[10_000] * 4] * 3} if fragments > 1 else {}
         sections = {
-            "round": {"inner_steps": 21, "fragments": fragments, "overlap": tau}, "budget": {"rounds": 4},
-            "codec": {"name": "float32"}, "state": {"chunk": 1024, **layers},
-        }  # fmt: skip
+            "round": {"inner_steps": 21, "fragments": fragments, "overlap": tau},
+            "budget": {"rounds": 4},
+            "codec": {"name": "float32"},
+            "state": {"chunk": 1024, **layers},
+        }
         swarm = Swarm(manifest(parameters=120_000, **sections), latency=0.02)
         sent: list[int] = []
 

@@ -18,9 +18,10 @@ T = 2.0
 def applied_at(swarm, straggler):
     """Return when each peer applied the commit of the straggler's round."""
     return {
-        name: at for at, name, fields in swarm.named("commit")
+        name: at
+        for at, name, fields in swarm.named("commit")
         if swarm.commit_rosters.get(bytes.fromhex(fields["id"])) == straggler.roster
-    }  # fmt: skip
+    }
 
 
 @pytest.mark.parametrize("streams", [True, False])

@@ -30,9 +30,15 @@ class Links(Swarm):
     """A swarm whose inner phase takes 20 s."""
 
     def __init__(
-        self, links: Mapping[str, float], rounds: int, *, claims: float = 0.0, known: bool = False, chunk: int = 16384,
+        self,
+        links: Mapping[str, float],
+        rounds: int,
+        *,
+        claims: float = 0.0,
+        known: bool = False,
+        chunk: int = 16384,
         seed: int = 1,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """claims: what p0 states. known: whether all state their links from the first round on."""
         rules = {"state": {"chunk": chunk, "checkpoint_every": 50}, "budget": {"rounds": rounds}}
         super().__init__(manifest(parameters=PARAMETERS, **rules), seed=seed, steps=dict.fromkeys(links, 1.0))

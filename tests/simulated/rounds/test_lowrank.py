@@ -85,9 +85,13 @@ def test_global_weights_and_residual_account_for_all_training(monkeypatch: pytes
     monkeypatch.setattr(SimulatedIsland, "pull", 0.0)
     shapes: dict[str, Any] = {"layers": [[120, 880]], "columns": [12, 880]}
     swarm = build(
-        1, codec={"name": "lowrank", "rank": 2}, state={"chunk": 1024, **shapes}, round={"quorum": 1},
-        outer={"optimizer": "nesterov", "lr": 1.0, "momentum": 0.0}, budget={"rounds": 6},
-    )  # fmt: skip
+        1,
+        codec={"name": "lowrank", "rank": 2},
+        state={"chunk": 1024, **shapes},
+        round={"quorum": 1},
+        outer={"optimizer": "nesterov", "lr": 1.0, "momentum": 0.0},
+        budget={"rounds": 6},
+    )
     run(swarm)
     replica, island = swarm.life("p0").peer.replica, swarm.life("p0").island
     assert island is not None

@@ -166,9 +166,14 @@ def test_peers_agree_with_radial_averaging(codec: str, fragments: int) -> None:
     """The judge computes each mean anew from what was brought, norms and directions apart."""
     rules = {**RADIAL["round"], "fragments": fragments}
     swarm = build(
-        4, seed=1, steps={"p2": 0.4, "p3": 0.3}, round=rules, state=dict(RADIAL["state"]), codec={"name": codec},
+        4,
+        seed=1,
+        steps={"p2": 0.4, "p3": 0.3},
+        round=rules,
+        state=dict(RADIAL["state"]),
+        codec={"name": codec},
         budget={"rounds": 6},
-    )  # fmt: skip
+    )
     swarm.add("archive", trains=False)
     swarm.network.loop.kernel_at(7.0, swarm.add, "late")
     run(swarm)

@@ -130,9 +130,12 @@ def test_a_frozen_peers_contribution_follows_the_staleness_rule(rule: dict[str, 
     assert bool(dropped) == (rule["stale"] == "drop")
     mine = str(swarm.hosts["p3"].peer_id)
     first = next(
-        (commit, member) for commit in swarm.chain(swarm.best_head().id) if commit.body.outer_step > 5
-        for member in commit.body.seal.members if member.peer == mine and member.weight
-    )  # fmt: skip
+        (commit, member)
+        for commit in swarm.chain(swarm.best_head().id)
+        if commit.body.outer_step > 5
+        for member in commit.body.seal.members
+        if member.peer == mine and member.weight
+    )
     roster = next(r for i, r in swarm.commit_rosters.items() if swarm.commits[i] is first[0]).hex()
     tokens = 10 * swarm.contributions["p3", roster].count
     if rule["stale"] == "discount":

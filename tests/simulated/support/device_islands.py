@@ -121,9 +121,15 @@ class SimulatedEncoder(protocol.Encoder):
         self.replica.hold([one.freeze for one in wanted if one.life == self.island.life])
 
     async def commit(
-        self, outcome: protocol.Outcome, params: Floats, *, spent: float, of: Snapshot | None, outer_step: int,
+        self,
+        outcome: protocol.Outcome,
+        params: Floats,
+        *,
+        spent: float,
+        of: Snapshot | None,
+        outer_step: int,
         ahead: int | None,
-    ) -> tuple[Snapshot, bool]:  # fmt: skip
+    ) -> tuple[Snapshot, bool]:
         island = self.island
         self.given[:] = params
         if self.fail_next:
@@ -133,10 +139,16 @@ class SimulatedEncoder(protocol.Encoder):
             raise ResourceError("the trainer died")
         island._advance()
         known = self.replica.commit(
-            outcome.fragment, outcome.mine, outcome.others, torch.from_numpy(params),
-            source=outcome.source.freeze if outcome.source is not None else None, rule=outcome.rule, lost=outcome.lost,
-            dropped=outcome.dropped, head=outcome.commit_id.hex(),
-        )  # fmt: skip
+            outcome.fragment,
+            outcome.mine,
+            outcome.others,
+            torch.from_numpy(params),
+            source=outcome.source.freeze if outcome.source is not None else None,
+            rule=outcome.rule,
+            lost=outcome.lost,
+            dropped=outcome.dropped,
+            head=outcome.commit_id.hex(),
+        )
         before = (island._steps, island._units * island.tokens_per_unit, island._units, island._leased)
         if not island.paused:
             island._spend(spent if known else 1.0, of if known else None)

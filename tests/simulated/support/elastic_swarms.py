@@ -15,13 +15,26 @@ def elastic_manifest(*, nodes=2, parameters=1024, rules=None, rounds=1000, chunk
     """Return a run with the rules of a new one. With two planned nodes, any two peers make a valid roster."""
     each = STEPS * BATCH
     usual = {
-        "nodes": nodes, "max_group": 8, "by": "tokens", "every": nodes * each * TOKENS, "grace": 0.0, "robust": True,
-        "allowance": 1, "pace": "majority", "stale": "shorten", "weight_cap": 32 * each * TOKENS, "overlap": STEPS,
-    }  # fmt: skip
+        "nodes": nodes,
+        "max_group": 8,
+        "by": "tokens",
+        "every": nodes * each * TOKENS,
+        "grace": 0.0,
+        "robust": True,
+        "allowance": 1,
+        "pace": "majority",
+        "stale": "shorten",
+        "weight_cap": 32 * each * TOKENS,
+        "overlap": STEPS,
+    }
     return manifest(
-        round=usual | (rules or {}), model={"context": TOKENS}, inner={"batch": BATCH},
-        budget={"rounds": rounds, "by": "tokens"}, parameters=parameters, state={"chunk": chunk},
-    )  # fmt: skip
+        round=usual | (rules or {}),
+        model={"context": TOKENS},
+        inner={"batch": BATCH},
+        budget={"rounds": rounds, "by": "tokens"},
+        parameters=parameters,
+        state={"chunk": chunk},
+    )
 
 
 def elastic_swarm(steps, *, nodes=2, parameters=1024, rules=None, rounds=1000, chunk=1024, kind=Swarm, **options):

@@ -18,9 +18,10 @@ from .anchored import until
 def contributions(swarm: Swarm, name: str, since: float) -> list[float]:
     """When it applied averages with a part of its own."""
     return [
-        at for at, who, fields in swarm.named("commit")
+        at
+        for at, who, fields in swarm.named("commit")
         if who == name and at > since and fields["contributors"].get(f"sim-{name}", 0) > 0
-    ]  # fmt: skip
+    ]
 
 
 def leap(

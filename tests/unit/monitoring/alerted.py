@@ -14,9 +14,14 @@ from .runs import RUN, commit, peer
 
 ADDRESS = "atoll:abab@/dns4/run.example.org/tcp/1/p2p/x"
 STEERED = replace(
-    RUN, outer_steps=100_000, quorum=3, is_steerable=True, lower_rate="inner.lr=0.01",
-    removal="atoll run ban ADDRESS --key owner.key", export="atoll export ADDRESS -o my-model",
-)  # fmt: skip
+    RUN,
+    outer_steps=100_000,
+    quorum=3,
+    is_steerable=True,
+    lower_rate="inner.lr=0.01",
+    removal="atoll run ban ADDRESS --key owner.key",
+    export="atoll export ADDRESS -o my-model",
+)
 NODES = [peer(number, divergence="") for number in range(4)]
 
 
@@ -32,9 +37,14 @@ class Run:
     def restart(self):
         self.alerts = Alerts(self.folder)
         self.board = Board(
-            self.info, self.history, clock=lambda: self.now, advice=lambda: self.advice,
-            publication=lambda: self.publication, alerts=self.alerts, recorder=Recorder(self.folder),
-        )  # fmt: skip
+            self.info,
+            self.history,
+            clock=lambda: self.now,
+            advice=lambda: self.advice,
+            publication=lambda: self.publication,
+            alerts=self.alerts,
+            recorder=Recorder(self.folder),
+        )
 
     def go(self, seconds, *, advances=True, loss=2.0, peers=NODES, tick=MINUTE, **fields):
         """Return the titles of the messages in that time."""

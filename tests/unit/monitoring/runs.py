@@ -24,10 +24,21 @@ def peer_id(number):
 
 def peer(number, **changes):
     fields = {
-        "peer": peer_id(number), "name": f"node-{number}", "state": "training", "reachable": True, "outer_step": 0,
-        "weight": 0, "version": "0.2.0", "device": "CPU", "reason": "", "steps": 7, "loss": 2.5,
-        "tokens_per_second": 1000.0, "is_finite": True, "volunteer": Volunteer(peer_id(number), "seated", speed=12.5),
-    }  # fmt: skip
+        "peer": peer_id(number),
+        "name": f"node-{number}",
+        "state": "training",
+        "reachable": True,
+        "outer_step": 0,
+        "weight": 0,
+        "version": "0.2.0",
+        "device": "CPU",
+        "reason": "",
+        "steps": 7,
+        "loss": 2.5,
+        "tokens_per_second": 1000.0,
+        "is_finite": True,
+        "volunteer": Volunteer(peer_id(number), "seated", speed=12.5),
+    }
     return PeerRow(**fields | changes)
 
 
@@ -38,9 +49,18 @@ def commit(height, members=(0, 1), *, fork="", parent_fork=None, start=0.0):
     credits = {peer_id(number): 100 for number in members}
     work = dict.fromkeys(credits, Work(100, 10, 1.0, 1.0, 4e6))
     return CommitRow(
-        height, f"{fork}{height:064x}", parent, height, height, tokens, tokens, start + 10 * height, 1.5, credits,
+        height,
+        f"{fork}{height:064x}",
+        parent,
+        height,
+        height,
+        tokens,
+        tokens,
+        start + 10 * height,
+        1.5,
+        credits,
         work=work,
-    )  # fmt: skip
+    )
 
 
 def steps(first, last, peers, *, start=0.0):

@@ -32,9 +32,12 @@ NAMES = [MARKUP, "W" * 32, "﷽" * 32, "جزيرة المرجان 12", "שוני
 PEERS = [peer(number, name=name, device=name) for number, name in enumerate(NAMES)] + list(map(peer, range(8, 20)))
 PEERS[0] = replace(PEERS[0], link=LinkStatus(0.4, 1e4, 1e6, 2.5e4, 1e5, slow=True, pacer=PEERS[0].peer))
 ABOUT = About(
-    model=MARKUP, description=f"{MARKUP}\n{'W' * 500}", contact="javascript:alert(1)", install="pipx install x",
+    model=MARKUP,
+    description=f"{MARKUP}\n{'W' * 500}",
+    contact="javascript:alert(1)",
+    install="pipx install x",
     install_tested="pipx install y",
-)  # fmt: skip
+)
 
 needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool on the PATH")
 

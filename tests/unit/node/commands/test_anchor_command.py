@@ -29,9 +29,15 @@ BEFORE = POSITIONS[-2].head
 
 def record(peer: str, head: Head, *, reachable: bool = True) -> Record:
     return Record(
-        run=RUN.run_id, peer=peer, issued=1.0, expires=61.0, addresses=(), state="training", head=head,
+        run=RUN.run_id,
+        peer=peer,
+        issued=1.0,
+        expires=61.0,
+        addresses=(),
+        state="training",
+        head=head,
         reachable=reachable,
-    )  # fmt: skip
+    )
 
 
 def listing(*peers: str, owner: str = "") -> Any:
@@ -47,7 +53,7 @@ def search(
     away: str = "",
     manifest: Manifest = RUN.manifest,
     server: str = "",
-) -> Found:  # fmt: skip
+) -> Found:
     """Look for a commit in a run whose peers are at these heads and have the log up to them, as far as they are of the
     run; only who is ``serving`` answers, and of those not who is ``away``."""
     network = SimNetwork(seed=1)

@@ -77,9 +77,18 @@ def test_sparse_has_error_feedback_in_place_of_outer_momentum(corpus: Path) -> N
 
 def test_defaults_are_derived(corpus: Path) -> None:
     manifest = new_manifest(
-        "small", data=corpus, model=SMALL, optimizer="adamw", lr=0.001, batch=3, inner_steps=10, codec="float16",
-        rounds=7, seed=5, max_group=9,
-    )  # fmt: skip
+        "small",
+        data=corpus,
+        model=SMALL,
+        optimizer="adamw",
+        lr=0.001,
+        batch=3,
+        inner_steps=10,
+        codec="float16",
+        rounds=7,
+        seed=5,
+        max_group=9,
+    )
     tables = verify(manifest)
     assert tables.model.seed == 5
     assert tables.inner.optimizer == "adamw"
@@ -506,8 +515,12 @@ def test_other_rules_of_rounds(corpus: Path, tmp_path: Path, capsys: pytest.Capt
     manifest = read_draft(path)
     rules = manifest.round
     assert (rules.by, rules.every, rules.grace, rules.weights, rules.average) == (
-        "time", 600, 0, "tokens2/steps", "radial",
-    )  # fmt: skip
+        "time",
+        600,
+        0,
+        "tokens2/steps",
+        "radial",
+    )
     assert rules.weight_cap == 4 * 50 * 4 * 128
     assert manifest.state.embeddings == (0, 26)
     assert len([size for layer in manifest.state.layers for size in layer]) == 27

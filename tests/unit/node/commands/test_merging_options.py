@@ -63,9 +63,14 @@ def test_a_protocol_that_does_not_fit_is_refused(text, capsys, options, words):
 def test_scaling_changes_a_comparison_only_if_groups_take_turns(text):
     def result(max_group, scaling):
         manifest = new_manifest(
-            data=text, model=SMALL, inner_steps=3, batch=2, rounds=4, max_group=max_group,
+            data=text,
+            model=SMALL,
+            inner_steps=3,
+            batch=2,
+            rounds=4,
+            max_group=max_group,
             outer={"group_scaling": scaling},
-        )  # fmt: skip
+        )
         wanted = job(Row("row", manifest, Scenario()), 0, None)
         return simulate(wanted.manifest, Scenario(), 0, lambda done, total: None)["digest"]
 

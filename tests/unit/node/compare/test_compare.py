@@ -517,10 +517,19 @@ def results_of(losses: Mapping[tuple[str, int], float | None]) -> Any:
         if name not in losses:
             return None
         return {
-            "loss": losses[name], "tokens": 10, "bytes": 20, "commits": 2, "voids": 0, "lost": 0, "commit": "c",
-            "code": "d", "step_seconds": 0.01, "cpu_seconds": 1.0, "transfers": [[5, 0, 1000, 1, 0]],
+            "loss": losses[name],
+            "tokens": 10,
+            "bytes": 20,
+            "commits": 2,
+            "voids": 0,
+            "lost": 0,
+            "commit": "c",
+            "code": "d",
+            "step_seconds": 0.01,
+            "cpu_seconds": 1.0,
+            "transfers": [[5, 0, 1000, 1, 0]],
             "curve": [{"tick": 5, "tokens": 10, "bytes": 20, "loss": losses[name]}],
-        }  # fmt: skip
+        }
 
     return find
 

@@ -91,9 +91,18 @@ def run_peers(manifest, start, monkeypatch):
 )
 def test_simulation_matches_real_peers(text, monkeypatch, codec, settings):
     manifest = new_manifest(
-        "peers", data=text, model=MODEL, batch=2, inner_steps=5, rounds=ROUNDS, quorum=PEERS, weights="equal",
-        codec=codec, state={"chunk": 2048}, **settings,
-    )  # fmt: skip
+        "peers",
+        data=text,
+        model=MODEL,
+        batch=2,
+        inner_steps=5,
+        rounds=ROUNDS,
+        quorum=PEERS,
+        weights="equal",
+        codec=codec,
+        state={"chunk": 2048},
+        **settings,
+    )
     simulation = PullingSimulation(manifest, Scenario(peers=PEERS), 0, lambda done, total: None)
     start = simulation.params.copy()
     simulation.run()

@@ -57,9 +57,16 @@ def manifest(text: str, **sections: Any) -> Manifest:
     round_ = {"inner_steps": STEPS, "quorum": 1, **sections.pop("round", {})}
     inner = {"batch": 2, "warmup": 0.0, "final_lr": 1.0, **sections.pop("inner", {})}
     return new_manifest(
-        "compare", data=text, model=MODEL, inner=inner, round=round_, rounds=ROUNDS,
-        codec=sections.pop("codec", "float32"), state={"chunk": 1024}, **sections,
-    )  # fmt: skip
+        "compare",
+        data=text,
+        model=MODEL,
+        inner=inner,
+        round=round_,
+        rounds=ROUNDS,
+        codec=sections.pop("codec", "float32"),
+        state={"chunk": 1024},
+        **sections,
+    )
 
 
 def final(manifest: Manifest, scenario: Scenario, seed: int = 0) -> NDArray[np.float32]:
@@ -508,9 +515,14 @@ def test_the_codec_of_factors_is_the_protocol_s(text: str, fragments: int) -> No
     for codec in ("int4", "lowrank"):
         section = {"name": "lowrank", "rank": 1} if codec == "lowrank" else {"name": codec}
         run = new_manifest(
-            "compare", data=text, model=MODEL, inner={"batch": 2}, codec=codec, rounds=ROUNDS,
+            "compare",
+            data=text,
+            model=MODEL,
+            inner={"batch": 2},
+            codec=codec,
+            rounds=ROUNDS,
             round={"inner_steps": STEPS, "quorum": 1, "fragments": fragments},
-        )  # fmt: skip
+        )
         run = run.replace(codec=section)
         simulation = Simulation(run, Scenario(peers=2), 0, lambda done, total: None)
         found[codec] = simulation.run()["bytes"]
@@ -522,9 +534,14 @@ def test_the_codec_of_factors_is_the_protocol_s(text: str, fragments: int) -> No
 def estimating(text: str, window: int, kept: float, **round_: Any) -> Manifest:
     """A run whose rank, at first 4, is estimated anew."""
     run = new_manifest(
-        "compare", data=text, model={**MODEL, "width": 32, "ffn": 64}, inner={"batch": 2}, codec="lowrank", rounds=8,
+        "compare",
+        data=text,
+        model={**MODEL, "width": 32, "ffn": 64},
+        inner={"batch": 2},
+        codec="lowrank",
+        rounds=8,
         round={"inner_steps": STEPS, "quorum": 1, "fragments": round_.pop("fragments", 1)},
-    )  # fmt: skip
+    )
     return run.replace(codec={"rank": 4, "window": window, "kept": kept}, round=round_)
 
 

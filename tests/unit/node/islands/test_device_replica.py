@@ -43,10 +43,13 @@ class Pair:
         state = GlobalState.fresh(layout, start)
         rules: dict[str, Any] = {"fragments": fragments, "inner_steps": 12} if fragments > 1 else {"inner_steps": 12}
         self.manifest = Manifest.make(
-            "pair", parameters=PARAMETERS, theta0=state.digest().hex(), round=rules,
+            "pair",
+            parameters=PARAMETERS,
+            theta0=state.digest().hex(),
+            round=rules,
             state={"chunk": CHUNK, **({"layers": LAYERS} if fragments > 1 else {})},
             codec={"name": codec, "error_feedback": decay},
-        )  # fmt: skip
+        )
         lossy = not get_codec(codec).lossless
         self.host = Replica(
             self.manifest, layout, get_codec(codec), state, residual=np.zeros(PARAMETERS, np.float32) if lossy else None
@@ -58,8 +61,9 @@ class Pair:
         self.device = DeviceReplica(flat, layout, codec, beta, memory)
         self.device.reset()
         part = map(layout.fragment, range(fragments))
-        self.out = torch.zeros(max(sum(get_codec(codec).encoded_size(p.size(i)) for i in range(p.count)) for p in part),
-                               dtype=torch.uint8)  # fmt: skip
+        self.out = torch.zeros(
+            max(sum(get_codec(codec).encoded_size(p.size(i)) for i in range(p.count)) for p in part), dtype=torch.uint8
+        )
         self.number = 0
 
     @property
@@ -97,9 +101,17 @@ class Pair:
         members = [Member(f"peer-{i}", bytes(16), 10, 4, 3, 0.0, 0.0, True) for i in range(3)]
         position, part = self.host.position, self.host.layout.fragment(self.fragment)
         seal = Roster(
-            self.manifest.run_id, position.head.round + 1, self.fragment, position.head, members[0].peer, bytes(16),
-            members, split_parts([(True, 0.0, 0.0)] * 3, part.count), False, 10.0,
-        )  # fmt: skip
+            self.manifest.run_id,
+            position.head.round + 1,
+            self.fragment,
+            position.head,
+            members[0].peer,
+            bytes(16),
+            members,
+            split_parts([(True, 0.0, 0.0)] * 3, part.count),
+            False,
+            10.0,
+        )
         entries, chunks = [], []
         for i in range(part.count):
             inside: list[int] = [[0, ME, 2], [ME], [0, 2], [0, ME], []][(i + position.head.height) % 5]
@@ -113,15 +125,28 @@ class Pair:
         return make_body(seal, hash_of(seal), position, digest, entries, self.manifest, self.host.layout), chunks
 
     def commit(
-        self, body: Body, number: int | None, rule: Overlap = CARRY, *, sent: bool = False, lost: bool = False,
+        self,
+        body: Body,
+        number: int | None,
+        rule: Overlap = CARRY,
+        *,
+        sent: bool = False,
+        lost: bool = False,
         dropped: bool = False,
-    ) -> bool:  # fmt: skip
+    ) -> bool:
         """``sent`` means that this peer is in the roster although its snapshot is gone."""
         mine, others = averaged(body, ME if number is not None or sent else None)
         return self.device.commit(
-            body.fragment, mine, others, torch.from_numpy(self.host.params), source=number, rule=rule, lost=lost,
-            dropped=dropped, head=hash_of(body).hex(),
-        )  # fmt: skip
+            body.fragment,
+            mine,
+            others,
+            torch.from_numpy(self.host.params),
+            source=number,
+            rule=rule,
+            lost=lost,
+            dropped=dropped,
+            head=hash_of(body).hex(),
+        )
 
     def take_part(self, rounds: int) -> None:
         """Rounds that end with a commit, so that there is a residual."""
@@ -416,17 +441,18 @@ FACTORS = {"chunk": CHUNK, "layers": LAYERS, "columns": [15, 40, 10, 60, 10, 10]
 
 
 def manifest(**sections: Any) -> Manifest:
-    return Manifest.make(
-        "run", parameters=PARAMETERS, theta0="0" * 64, **({"state": {"chunk": CHUNK}} | sections)
-    )  # fmt: skip
+    return Manifest.make("run", parameters=PARAMETERS, theta0="0" * 64, **({"state": {"chunk": CHUNK}} | sections))
 
 
 def test_where_a_node_encodes() -> None:
     rules: dict[str, Any] = {"inner_steps": 12}
     for mode, device, made in [
-        ("auto", "cpu", False), ("auto", "auto", True), ("auto", "cuda:1", True), ("host", "cuda", False),
+        ("auto", "cpu", False),
+        ("auto", "auto", True),
+        ("auto", "cuda:1", True),
+        ("host", "cuda", False),
         ("device", "cpu", True),
-    ]:  # fmt: skip
+    ]:
         coding, why = coding_of(manifest(round=rules), mode, device)
         assert (coding is not None, why) == (made, "")
         assert coding is None or coding.must == (mode == "device")
@@ -438,7 +464,7 @@ def test_where_a_node_encodes() -> None:
     for sections, reason in [
         ({"round": rules, "codec": {"name": "lowrank", "rank": 2}, "state": FACTORS}, "lowrank"),
         ({"round": departs}, "eager"),
-    ]:  # fmt: skip
+    ]:
         coding, why = coding_of(manifest(**sections), "auto", "cuda")
         assert coding is None
         assert reason in why

@@ -31,9 +31,16 @@ class Lives:
     """
 
     def __init__(
-        self, monkeypatch: pytest.MonkeyPatch, enough: Callable[[Lives], bool], *, trained: bool, fits: int = 0,
-        steps: bool = True, smallest: int = 0, killed: bool = False,
-    ) -> None:  # fmt: skip
+        self,
+        monkeypatch: pytest.MonkeyPatch,
+        enough: Callable[[Lives], bool],
+        *,
+        trained: bool,
+        fits: int = 0,
+        steps: bool = True,
+        smallest: int = 0,
+        killed: bool = False,
+    ) -> None:
         self.sizes: list[int] = []
         self.patience: list[float] = []
         self.delays: list[float] = []
@@ -46,9 +53,14 @@ class Lives:
 
     async def _run(self, monkeypatch: pytest.MonkeyPatch, trained: bool) -> None:
         island = TrainerProcess(
-            MODEL, DataConfig(), InnerConfig.from_table({"batch": 64}), 10, 10, device="cpu",
+            MODEL,
+            DataConfig(),
+            InnerConfig.from_table({"batch": 64}),
+            10,
+            10,
+            device="cpu",
             log=lambda event, fields: self.said.append(fields.get("message", "")),
-        )  # fmt: skip
+        )
         island._supervisor._ready.set_result(None)
         if trained:
             counters = island._memory.read()

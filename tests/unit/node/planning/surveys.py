@@ -56,14 +56,29 @@ def survey_of(manifest, homes, server=100.0, done=20, trained=None, helper_share
     )
     helper = server * MBIT * rules.helpers * helper_share
     job = Job(
-        ModelShape.from_parameters(manifest.state.parameters, context=context), machines, 1, "adamw",
-        step_time=batch * context, silence=rules.silence, pace=rules.pace, relay=server * MBIT,
-        helper=helper, relayed=relayed, is_checked=rules.is_checked, counts_tokens=manifest.is_elastic,
-    )  # fmt: skip
+        ModelShape.from_parameters(manifest.state.parameters, context=context),
+        machines,
+        1,
+        "adamw",
+        step_time=batch * context,
+        silence=rules.silence,
+        pace=rules.pace,
+        relay=server * MBIT,
+        helper=helper,
+        relayed=relayed,
+        is_checked=rules.is_checked,
+        counts_tokens=manifest.is_elastic,
+    )
     settings = Settings(
-        batch, rules.inner_steps, manifest.codec.name, rules.fragments, rules.overlap, rules.max_group,
-        density=manifest.codec.density, nodes=rules.nodes,
-    )  # fmt: skip
+        batch,
+        rules.inner_steps,
+        manifest.codec.name,
+        rules.fragments,
+        rules.overlap,
+        rules.max_group,
+        density=manifest.codec.density,
+        nodes=rules.nodes,
+    )
     found = predict(job, settings)
     seconds = found.cycle / rules.fragments
     work, volunteers = {}, []

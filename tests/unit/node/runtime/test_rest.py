@@ -37,9 +37,13 @@ def start(small_corpus, tmp_path):
     def start(source="text", **options):
         events, transport = [], SimpleNamespace(bytes_sent=0, bytes_received=0)
         session = SimpleNamespace(
-            folder=tmp_path, manifest=manifest, transport=transport, data=SimpleNamespace(source=source),
-            event=lambda event, **fields: events.append(fields), chains=[],
-        )  # fmt: skip
+            folder=tmp_path,
+            manifest=manifest,
+            transport=transport,
+            data=SimpleNamespace(source=source),
+            event=lambda event, **fields: events.append(fields),
+            chains=[],
+        )
         rest = Rest(session)
         limits = OwnerLimits(session, NodeOptions(ADDRESS, **options), rest)
         return SimpleNamespace(limits=limits, rest=rest, transport=transport, events=events, session=session)

@@ -81,19 +81,37 @@ def trainer_fit(chain, options, gpus):
     """Return the settings with which a trainer child starts, or None if it refuses."""
     rules, stages, device = chain.round, chain.whole.stages, torch.device(options.device)
     setup = Setup(
-        fd=-1, parameters=chain.state.parameters, frozen=rules.overlap > 0, model=dict(chain.model), data={},
-        inner=dict(chain.inner), inner_steps=1, rounds=1, fragments=rules.fragments, device=options.device, threads=1,
-        micro_batch=None, patience=1.0, coding=coding_of(chain, options.encode, options.device)[0],
+        fd=-1,
+        parameters=chain.state.parameters,
+        frozen=rules.overlap > 0,
+        model=dict(chain.model),
+        data={},
+        inner=dict(chain.inner),
+        inner_steps=1,
+        rounds=1,
+        fragments=rules.fragments,
+        device=options.device,
+        threads=1,
+        micro_batch=None,
+        patience=1.0,
+        coding=coding_of(chain, options.encode, options.device)[0],
         options=DeviceOptions(memory=options.device_memory, is_batch_variable=chain.batch > 0),
-    )  # fmt: skip
+    )
     try:
         if stages.count == 1:
             spec = spec_of(read_model_table(chain.model))
             return fitted.fit_trainer(setup, spec, device, has_trained=False, shards=gpus)[0]
         return fitted.stage_learner(
-            setup, device, None, None, shape=step_shape(chain), activations="int8", in_flight=stages.in_flight,
-            has_trained=False, on_notice=print,
-        )  # fmt: skip
+            setup,
+            device,
+            None,
+            None,
+            shape=step_shape(chain),
+            activations="int8",
+            in_flight=stages.in_flight,
+            has_trained=False,
+            on_notice=print,
+        )
     except ResourceError:
         return None
 

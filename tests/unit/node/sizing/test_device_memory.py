@@ -142,8 +142,12 @@ def test_the_measures_come_in_order_as_the_device_shrinks():
         if found.fits and chosen.micro_batch < 8:
             assert device_memory(ONE_B, replace(chosen, micro_batch=2 * chosen.micro_batch)).total > found.capacity
     assert seen == [
-        (2, False, 32, True), (0, False, 32, True), (0, True, 32, True), (0, True, 8, True), (0, True, 8, False),
-    ]  # fmt: skip
+        (2, False, 32, True),
+        (0, False, 32, True),
+        (0, True, 32, True),
+        (0, True, 8, True),
+        (0, True, 8, False),
+    ]
     assert not fit(ONE_B, 12 * 10**9, Settings(8), allow_8bit=False).fits
 
 

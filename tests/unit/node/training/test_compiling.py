@@ -67,9 +67,17 @@ def card(monkeypatch, tmp_path):
 def start(card, compile=None):
     card.said.clear()
     learner = Learner(
-        MODEL, InnerConfig(warmup=0), 100, 1, TEXT, spec_of(MODEL).initial(), device=CPU, apart=True,
-        options=DeviceOptions(compile), on_notice=card.said.append,
-    )  # fmt: skip
+        MODEL,
+        InnerConfig(warmup=0),
+        100,
+        1,
+        TEXT,
+        spec_of(MODEL).initial(),
+        device=CPU,
+        apart=True,
+        options=DeviceOptions(compile),
+        on_notice=card.said.append,
+    )
     learner.load()
     if learner.awaits_trial:
         background.BackgroundTrial(learner).finish()

@@ -206,9 +206,11 @@ def test_the_settings_follow_the_free_memory_of_the_card(machine):
     fits = [fit_device(spec, InnerConfig(batch=8), torch.device("cuda", index)) for index in range(4)]
     chosen = [(f.settings.precision, f.settings.checkpointing, f.settings.optimizer_bits, f.fits) for f in fits]
     assert chosen == [
-        ("bfloat16", False, 32, True), ("float16", True, 32, True), ("bfloat16", True, 8, True),
+        ("bfloat16", False, 32, True),
+        ("float16", True, 32, True),
+        ("bfloat16", True, 8, True),
         ("bfloat16", True, 8, False),  # Only estimates exceed the memory, so the first step decides.
-    ]  # fmt: skip
+    ]
     with pytest.raises(DoesNotFit, match=r"cuda:4, which has 5\.8 GB free"):
         fit_device(spec, InnerConfig(), torch.device("cuda:4"))
 

@@ -61,9 +61,15 @@ def test_a_lane_computes_the_bits_of_the_whole_model(optimizer, recompute, sampl
 def lane_of(said=None, **options):
     samples, on_notice = ArraySamples(TEXT, TEXT[:0], 16, 0), print if said is None else said.append
     return LocalLane(
-        CUT, InnerConfig(batch=5), samples, "float32", steps=4, micro_batch=2, options=DeviceOptions(**options),
+        CUT,
+        InnerConfig(batch=5),
+        samples,
+        "float32",
+        steps=4,
+        micro_batch=2,
+        options=DeviceOptions(**options),
         on_notice=on_notice,
-    )  # fmt: skip
+    )
 
 
 def train(lane):

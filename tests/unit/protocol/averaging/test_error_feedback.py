@@ -65,10 +65,13 @@ class Group:
     def __init__(self, codec: str, beta: float) -> None:
         shapes, rank = (SHAPES, {"rank": 2}) if codec == "lowrank" else ({}, {})
         self.manifest = Manifest.make(
-            "feedback", parameters=SIZE, theta0="0" * 64, state={"chunk": CHUNK, **shapes},
+            "feedback",
+            parameters=SIZE,
+            theta0="0" * 64,
+            state={"chunk": CHUNK, **shapes},
             codec={"name": codec, "error_feedback": beta, **rank},
             outer={"optimizer": "nesterov", "lr": 0.5, "momentum": 0.5},
-        )  # fmt: skip
+        )
         self.layout = self.manifest.layout
         start = GlobalState.fresh(self.layout, np.linspace(-1, 1, SIZE, dtype=np.float32))
         self.codec, self.averages = get_codec(codec), averages_codec(codec)

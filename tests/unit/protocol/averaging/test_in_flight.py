@@ -83,7 +83,7 @@ class FakeRound:
         self.slot, self.roster_id, self.peers, self.me = at, bytes([at]) * 32, list(peers), 0
         self.roster = SimpleNamespace(
             round=number, coordinator="me", members=[SimpleNamespace(want=5)], deadline=deadline
-        )  # fmt: skip
+        )
         self.carried, self.reducing = (10 * at, at), True
         self.state = SimpleNamespace(started=started, ends=started + deadline, times=SimpleNamespace(deadline=deadline))
 

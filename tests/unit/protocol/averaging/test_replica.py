@@ -34,9 +34,15 @@ def test_the_outer_step_is_the_manifest_s_and_its_phase_the_commit_s(
             run.codec.decode(unpack(chunk).payload, len(mean), mean)
             settings = run.manifest.outer
             outer_step(
-                expected.params[span], expected.momentum[span], mean, settings.lr, settings.momentum,
-                settings.optimizer, phase=phase, period=settings.period,
-            )  # fmt: skip
+                expected.params[span],
+                expected.momentum[span],
+                mean,
+                settings.lr,
+                settings.momentum,
+                settings.optimizer,
+                phase=phase,
+                period=settings.period,
+            )
         state = run.states[position.head.id]
         assert state.params.tobytes() == expected.params.tobytes()
         assert state.momentum.tobytes() == expected.momentum.tobytes()

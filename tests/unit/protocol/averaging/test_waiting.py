@@ -15,10 +15,20 @@ from atoll.protocol.wire.messages import Member, Partition
 def test_a_member_behind_the_pace_stays_only_if_it_keeps_the_chunks_from_being_empty(needed, left_out):
     members = [Member(str(number), bytes(16), 10, 1, 0, 1e6, 1e6, True) for number in range(4)]
     reducer = Reducer(
-        Mock(now=lambda: 0.0), ChunkLayout(4096, 256), get_codec("int8"), members, 0, Partition(0, 0, 16),
-        merging=Merging("tokens", 100, 1), silence=5.0, cutoff=42.0, sink=Mock(), refused=Mock(), floor=lambda: 0.0,
+        Mock(now=lambda: 0.0),
+        ChunkLayout(4096, 256),
+        get_codec("int8"),
+        members,
+        0,
+        Partition(0, 0, 16),
+        merging=Merging("tokens", 100, 1),
+        silence=5.0,
+        cutoff=42.0,
+        sink=Mock(),
+        refused=Mock(),
+        floor=lambda: 0.0,
         silent=lambda member: 0.0,
-    )  # fmt: skip
+    )
     reducer._attester = Mock(is_enough=lambda contributors: len(contributors) >= needed)
     reducer._total_delay = reducer._delays[3] = 10.0
     reducer._leave_out_overdue([3], index=1, since=9.0, now=10.0)

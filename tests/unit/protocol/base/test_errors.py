@@ -70,9 +70,13 @@ def test_a_message_that_does_not_get_through_is_sent_twice_at_most() -> None:
 
             override(transport, "open", broken)
             sender = Messenger(
-                transport, lambda peer, message: None, silence=2.0, admits=lambda peer: True,
-                refused=lambda peer, reason, fault: None, limit=4096,
-            )  # fmt: skip
+                transport,
+                lambda peer, message: None,
+                silence=2.0,
+                admits=lambda peer: True,
+                refused=lambda peer, reason, fault: None,
+                limit=4096,
+            )
             for number in range(3):
                 sender.post(other.peer_id, Ping(bytes([number]) * 32))
                 await asyncio.sleep(5)
@@ -92,9 +96,13 @@ def test_idle_streams_of_one_peer_take_no_places() -> None:
     async def main() -> None:
         server, crowd, honest = (network.host(name) for name in ("server", "crowd", "honest"))
         messenger = Messenger(
-            server.transport, lambda peer, message: got.append(peer), silence=2.0, admits=lambda peer: True,
-            refused=lambda peer, reason, fault: None, limit=4096,
-        )  # fmt: skip
+            server.transport,
+            lambda peer, message: got.append(peer),
+            silence=2.0,
+            admits=lambda peer: True,
+            refused=lambda peer, reason, fault: None,
+            limit=4096,
+        )
         await messenger.start()
 
         async def fill(transport: SimTransport) -> None:
@@ -124,9 +132,13 @@ def test_a_network_that_is_down_here_makes_no_peer_unreachable_and_loses_no_mess
     async def main() -> None:
         def messenger(transport: SimTransport) -> Messenger:
             return Messenger(
-                transport, lambda peer, message: got.append((peer, message)), silence=2.0, admits=lambda peer: True,
-                refused=lambda peer, reason, fault: None, limit=4096,
-            )  # fmt: skip
+                transport,
+                lambda peer, message: got.append((peer, message)),
+                silence=2.0,
+                admits=lambda peer: True,
+                refused=lambda peer, reason, fault: None,
+                limit=4096,
+            )
 
         other, mine = network.host("other"), network.host("mine")
         await messenger(other.transport).start()

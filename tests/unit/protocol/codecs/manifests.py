@@ -9,6 +9,9 @@ SIZE, MEMBERS = 10_000, 5
 
 def manifest(codec: str = "sparse", **more: object) -> Manifest:
     return Manifest.make(
-        "averages", parameters=SIZE, theta0="00" * 32, state={"chunk": 16384},
+        "averages",
+        parameters=SIZE,
+        theta0="00" * 32,
+        state={"chunk": 16384},
         codec={"name": codec, "error_feedback": 0.9, **more},
-    )  # fmt: skip
+    )

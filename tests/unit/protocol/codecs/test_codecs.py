@@ -556,12 +556,25 @@ def poison() -> list[tuple[str, bytes]]:
     full = "2100" + flags + "803f" + "01" * 33
     get_codec("union").validate(bytes.fromhex(full), 65)
     for wrong in (
-        "4200" + full[4:], "2000" + full[4:], "2200" + full[4:], "ffff" + full[4:],  # another count
-        full.replace(flags, "ff" * 4 + "00" * 4 + "02"), full.replace(flags, "ff" * 4 + "00" * 4 + "03"),  # spare bits
-        full.replace(flags, "ff" * 4 + "00" * 5), full.replace(flags, "ff" * 4 + "01" * 5),  # one less, four more
-        full.replace("803f", "805c"), full.replace("803f", "c07f"), full.replace("803f", "80ff"),
-        full.replace("803f", "0080"), full[:-2] + "80", full + "00", full[:-2], full[:4], "00", "",
-    ):  # fmt: skip
+        "4200" + full[4:],
+        "2000" + full[4:],
+        "2200" + full[4:],
+        "ffff" + full[4:],  # another count
+        full.replace(flags, "ff" * 4 + "00" * 4 + "02"),
+        full.replace(flags, "ff" * 4 + "00" * 4 + "03"),  # spare bits
+        full.replace(flags, "ff" * 4 + "00" * 5),
+        full.replace(flags, "ff" * 4 + "01" * 5),  # one less, four more
+        full.replace("803f", "805c"),
+        full.replace("803f", "c07f"),
+        full.replace("803f", "80ff"),
+        full.replace("803f", "0080"),
+        full[:-2] + "80",
+        full + "00",
+        full[:-2],
+        full[:4],
+        "00",
+        "",
+    ):
         found.append(("union", bytes.fromhex(wrong)))
 
     # two of 65: four low bits of each apart, behind six with the high ones
@@ -571,9 +584,14 @@ def poison() -> list[tuple[str, bytes]]:
     get_codec("union").validate(two(0b100001 | 5 << 6 | 0 << 10), 65)  # 5 and 64
     get_codec("union").validate(two(0b000011 | 5 << 6 | 6 << 10), 65)
     for high, first, second in (
-        (0b000011, 5, 5), (0b000011, 5, 4), (0b100001, 5, 1),  # twice, falling, 65
-        (0b000001, 0, 1), (0b000111, 0, 1), (0b100011, 0, 1), (0, 0, 1),  # one, three, none
-    ):  # fmt: skip
+        (0b000011, 5, 5),
+        (0b000011, 5, 4),
+        (0b100001, 5, 1),  # twice, falling, 65
+        (0b000001, 0, 1),
+        (0b000111, 0, 1),
+        (0b100011, 0, 1),
+        (0, 0, 1),  # one, three, none
+    ):
         found.append(("union", two(high | first << 6 | second << 10)))
     for spare in (14, 15):
         found.append(("union", two(0b100001 | 5 << 6 | 1 << spare)))

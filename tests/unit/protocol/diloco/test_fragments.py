@@ -109,9 +109,17 @@ def test_known_packings() -> None:
     layout = make_layout(1000, 128, layers, 3, "balanced")
     assert [layout.fragment(f).parameters for f in range(3)] == [340, 340, 320]
     assert [(s.start, s.stop) for s in map(layout.span, range(layout.count))] == [
-        (0, 128), (128, 256), (256, 340), (340, 468), (468, 540), (540, 668), (668, 796), (796, 860), (860, 988),
+        (0, 128),
+        (128, 256),
+        (256, 340),
+        (340, 468),
+        (468, 540),
+        (540, 668),
+        (668, 796),
+        (796, 860),
+        (860, 988),
         (988, 1000),
-    ]  # fmt: skip
+    ]
     assert [layout.place(1, i) for i in range(layout.fragment(1).count)] == [3, 4, 8, 9]
     digest = GlobalState.fresh(layout, np.zeros(1000, np.float32)).digest().hex()
     assert digest in SPECIFICATION.read_text()

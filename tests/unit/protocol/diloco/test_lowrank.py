@@ -67,9 +67,13 @@ def made(kind: str, rows: int, columns: int, seed: int) -> np.ndarray:
 
 @pytest.mark.slow
 @given(
-    st.integers(4, 70), st.integers(4, 70), st.integers(1, 6), st.sampled_from(KINDS), st.sampled_from(KINDS),
+    st.integers(4, 70),
+    st.integers(4, 70),
+    st.integers(1, 6),
+    st.sampled_from(KINDS),
+    st.sampled_from(KINDS),
     st.integers(0, 2**32 - 1),
-)  # fmt: skip
+)
 @settings(max_examples=120, deadline=None)
 def test_any_matrix_at_any_momentum(rows: int, columns: int, rank: int, kind: str, past: str, seed: int) -> None:
     """The same bits from both implementations; directions are orthonormal; and what is not sent is never more than what
@@ -187,8 +191,11 @@ def test_sizes() -> None:
     )
     parts = segments(pieces, 4)
     assert [(p.rank, p.left, p.right, p.end) for p in parts] == [
-        (4, 0, 384, 768), (0, 768, 864, 864), (4, 896, 1344, 1728), (0, 1728, 1776, 1776),
-    ]  # fmt: skip
+        (4, 0, 384, 768),
+        (0, 768, 864, 864),
+        (4, 896, 1344, 1728),
+        (0, 1728, 1776, 1776),
+    ]
     assert get_codec("lowrank").encoded_size(1776) == 2 * 28 + 888
     assert averages_codec("lowrank").name == "lowrank"
 
@@ -246,8 +253,13 @@ def test_chunks_begin_and_end_with_rows(shapes: list[tuple[int, int]], chunk: in
 
 def test_large_tensors_are_cut_by_rows() -> None:
     assert list(cut([300, 20, 220, 700], [15, 20, 10, 700], 256)) == [
-        [(255, 15)], [(45, 15)], [(20, 20), (220, 10)], [(256, 256)], [(256, 256)], [(188, 188)],
-    ]  # fmt: skip
+        [(255, 15)],
+        [(45, 15)],
+        [(20, 20), (220, 10)],
+        [(256, 256)],
+        [(256, 256)],
+        [(188, 188)],
+    ]
 
 
 def test_other_codecs_have_the_layout_that_they_had() -> None:

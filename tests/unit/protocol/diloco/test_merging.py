@@ -32,8 +32,10 @@ def test_weights() -> None:
         for rule in ("tokens", "tokens2/steps", "equal")
     }
     assert weights == {
-        "tokens": [3200, 1280, 3200, 0], "tokens2/steps": [3200 * 64, 1280 * 64, 3200 * 128, 0], "equal": [1, 1, 1, 0],
-    }  # fmt: skip
+        "tokens": [3200, 1280, 3200, 0],
+        "tokens2/steps": [3200 * 64, 1280 * 64, 3200 * 128, 0],
+        "equal": [1, 1, 1, 0],
+    }
     assert manifest().merging.weights == "tokens"
     assert manifest(weights="equal").merging.total([usual, none, slow], [0, 2]) == 2
 

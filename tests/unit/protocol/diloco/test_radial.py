@@ -42,9 +42,15 @@ def merging(codec: str = "float32", **changes: Any) -> Manifest:
     digest = GlobalState.fresh(layout, np.zeros(SIZE, np.float32)).digest().hex()
     outer = {"optimizer": "sgd", "lr": 1.0, "momentum": 0.0}
     return Manifest.make(
-        "radial", parameters=SIZE, theta0=digest, round=rules, state=state, outer=outer,
-        codec={"name": codec, "error_feedback": 1.0}, **changes,
-    )  # fmt: skip
+        "radial",
+        parameters=SIZE,
+        theta0=digest,
+        round=rules,
+        state=state,
+        outer=outer,
+        codec={"name": codec, "error_feedback": 1.0},
+        **changes,
+    )
 
 
 def contributions(seed: int = 0, count: int = len(WEIGHTS)) -> list[np.ndarray]:
@@ -142,9 +148,11 @@ def test_squares_have_known_bits() -> None:
 
 @pytest.mark.slow
 @given(
-    st.lists(st.lists(st.integers(1, 300), min_size=1, max_size=5), min_size=1, max_size=6), st.integers(1, 6),
-    st.sampled_from([64, 128]), st.data(),
-)  # fmt: skip
+    st.lists(st.lists(st.integers(1, 300), min_size=1, max_size=5), min_size=1, max_size=6),
+    st.integers(1, 6),
+    st.sampled_from([64, 128]),
+    st.data(),
+)
 def test_pieces_are_the_tensors(layers: list[list[int]], fragments: int, chunk: int, data: st.DataObject) -> None:
     sizes = [size for layer in layers for size in layer]
     plain = data.draw(st.sets(st.integers(0, len(sizes) - 1)))
@@ -258,14 +266,18 @@ def test_a_norm_counts_for_a_hundred_others_at_most() -> None:
 
 def test_the_example_of_the_specification() -> None:
     manifest = Manifest.make(
-        "example", parameters=8, theta0="00" * 32, round={"average": "radial", "quorum": 1},
+        "example",
+        parameters=8,
+        theta0="00" * 32,
+        round={"average": "radial", "quorum": 1},
         state={"chunk": 64, "layers": ((3,), (5,)), "embeddings": (0,)},
         codec={"name": "float32", "error_feedback": 0.0},
-    )  # fmt: skip
+    )
     vectors = "".join(SPECIFICATION.read_text(encoding="utf-8").replace("`", "").split())
     x = [
-        np.array([1, 2, 3, 0.5, -0.25, 0.125, 0, 2], np.float32), np.array([-1, 1, 0, 4, 1, 0, -2, 8], np.float32),
-    ]  # fmt: skip
+        np.array([1, 2, 3, 0.5, -0.25, 0.125, 0, 2], np.float32),
+        np.array([-1, 1, 0, 4, 1, 0, -2, 8], np.float32),
+    ]
     members = [Member(f"p{i}", bytes(16), tokens, 1, 0, 0.0, 0.0, True) for i, tokens in enumerate((200, 100))]
     codec, rule = get_codec("float32"), manifest.merging
     replica = Replica(manifest, manifest.layout, codec, GlobalState.fresh(manifest.layout, np.zeros(8, np.float32)))
@@ -449,9 +461,12 @@ def test_norms_of_a_chunk_are_bounded() -> None:
     size = sum(map(sum, layers))
     with pytest.raises(ManifestError, match="the maximum is 63"):
         Manifest.make(
-            "norms", parameters=size, theta0="00" * 32, round={"average": "radial", "max_group": 256},
+            "norms",
+            parameters=size,
+            theta0="00" * 32,
+            round={"average": "radial", "max_group": 256},
             state={"chunk": 1 << 14, "layers": layers},
-        )  # fmt: skip
+        )
 
 
 def test_the_mean_is_not_written() -> None:

@@ -31,11 +31,15 @@ def test_who_is_let_off_is_put_off_for_longer_the_next_time_all_the_same() -> No
 
 def heads() -> HeadTracker:
     core: Any = SimpleNamespace(
-        transport=SimpleNamespace(now=lambda: 0.0), store=None, silence=1.0, flights=None,
-        guide=SimpleNamespace(worth=lambda peer, head, own: True), head=Head(bytes(32), 0, 0, 0, 0),
+        transport=SimpleNamespace(now=lambda: 0.0),
+        store=None,
+        silence=1.0,
+        flights=None,
+        guide=SimpleNamespace(worth=lambda peer, head, own: True),
+        head=Head(bytes(32), 0, 0, 0, 0),
         agenda=SimpleNamespace(wake=SimpleNamespace(set=lambda: None), reached=None),
         directory=SimpleNamespace(known={PEER: None}),
-    )  # fmt: skip
+    )
     return HeadTracker(core)
 
 

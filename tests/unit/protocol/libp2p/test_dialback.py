@@ -25,11 +25,16 @@ def certificate(names: bytes) -> tuple[ed25519.Ed25519PrivateKey, bytes]:
     name = x509.Name([])
     day = datetime.datetime(2026, 1, 1)
     made = (
-        x509.CertificateBuilder().subject_name(name).issuer_name(name).public_key(key.public_key()).serial_number(7)
-        .not_valid_before(day).not_valid_after(day + datetime.timedelta(days=3650))
+        x509.CertificateBuilder()
+        .subject_name(name)
+        .issuer_name(name)
+        .public_key(key.public_key())
+        .serial_number(7)
+        .not_valid_before(day)
+        .not_valid_after(day + datetime.timedelta(days=3650))
         .add_extension(x509.UnrecognizedExtension(x509.SubjectAlternativeName.oid, names), critical=False)
         .sign(key, None)
-    )  # fmt: skip
+    )
     return key, made.public_bytes(Encoding.DER)
 
 

@@ -30,9 +30,16 @@ def connected(answer, pings):
     dht.ping.side_effect = pings
     book = Mock(addresses=lambda _: [])
     found = Discovery(
-        supervisor, dht, book, [], RUN, clock=float, is_active=lambda _: False, make_stream=lambda *_: stream,
+        supervisor,
+        dht,
+        book,
+        [],
+        RUN,
+        clock=float,
+        is_active=lambda _: False,
+        make_stream=lambda *_: stream,
         forwarder=AsyncMock(),
-    )  # fmt: skip
+    )
     found._try_ports = AsyncMock(return_value=None)
     return found
 

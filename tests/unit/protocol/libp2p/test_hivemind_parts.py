@@ -38,10 +38,21 @@ def transport() -> HivemindTransport:
     """One whose daemon was never started."""
     folder: Any = SimpleNamespace(remove=lambda: None)
     return HivemindTransport(
-        peer_id=OWN, identity_path=Path("identity"), folder=folder, run_id=RUN, seeds=[], validator=lambda *_: True,
-        keys=["peers/0"], listen=None, announce=None, client_mode=False, seed=None, threads=1, relays=None,
+        peer_id=OWN,
+        identity_path=Path("identity"),
+        folder=folder,
+        run_id=RUN,
+        seeds=[],
+        validator=lambda *_: True,
+        keys=["peers/0"],
+        listen=None,
+        announce=None,
+        client_mode=False,
+        seed=None,
+        threads=1,
+        relays=None,
         relay_service=False,
-    )  # fmt: skip
+    )
 
 
 class Dials:
@@ -102,9 +113,11 @@ def test_a_ping_answered_with_what_is_no_node_id_is_one_in_vain() -> None:
 
         table = SimpleNamespace(get=lambda peer_id: None, peer_id_to_uid={})
         protocol = SimpleNamespace(
-            node_info=dht_pb2.NodeInfo(), get_stub=lambda who: SimpleNamespace(rpc_ping=rpc_ping),
-            update_routing_table=update, routing_table=table,
-        )  # fmt: skip
+            node_info=dht_pb2.NodeInfo(),
+            get_stub=lambda who: SimpleNamespace(rpc_ping=rpc_ping),
+            update_routing_table=update,
+            routing_table=table,
+        )
         dht._node = SimpleNamespace(protocol=protocol)
         assert await dht.ping(PEER) is not None
         assert updates == [(None, False)]
@@ -170,9 +183,10 @@ class Control:
 async def node_on(control: Control, dht: HivemindDht) -> Any:
     """A node of the DHT with the real procedures, attached as attach() does."""
     p2p: Any = SimpleNamespace(
-        _client=SimpleNamespace(control=control), add_protobuf_handler=control.add,
+        _client=SimpleNamespace(control=control),
+        add_protobuf_handler=control.add,
         remove_protobuf_handler=lambda name, **_: control.remove_unary_handler(name),
-    )  # fmt: skip
+    )
 
     async def find_nearest_nodes(ids: list[Any]) -> None:
         pass
@@ -180,9 +194,12 @@ async def node_on(control: Control, dht: HivemindDht) -> Any:
     node_id = DHTID.generate(source=b"node")
     protocol = await dht._make_protocol(p2p, node_id)
     dht._node = SimpleNamespace(
-        protocol=protocol, node_id=node_id, is_alive=True, find_nearest_nodes=find_nearest_nodes,
+        protocol=protocol,
+        node_id=node_id,
+        is_alive=True,
+        find_nearest_nodes=find_nearest_nodes,
         blacklist=SimpleNamespace(ban_counter=()),
-    )  # fmt: skip
+    )
     return dht._node
 
 

@@ -85,9 +85,16 @@ def test_the_proxy_is_used_only_if_the_direct_way_fails(monkeypatch, direct_prob
     set_proxy(monkeypatch, "http://127.0.0.1:1")
     let_names_have(monkeypatch, "11.0.0.1")
     found = Discovery(
-        Mock(dial=AsyncMock()), Mock(), Mock(addresses=lambda _: []), [], "", clock=float, is_active=bool,
-        make_stream=Mock(), forwarder=AsyncMock(),
-    )  # fmt: skip
+        Mock(dial=AsyncMock()),
+        Mock(),
+        Mock(addresses=lambda _: []),
+        [],
+        "",
+        clock=float,
+        is_active=bool,
+        make_stream=Mock(),
+        forwarder=AsyncMock(),
+    )
     found._try_ports = AsyncMock(return_value=direct_problem)
     found._ask_first = AsyncMock(return_value=None)
     assert asyncio.run(found._greet(BootstrapPeer("seed", [SERVER]))) is None

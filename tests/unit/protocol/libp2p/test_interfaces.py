@@ -39,8 +39,12 @@ def test_with_ten_networks_of_docker_others_learn_the_public_address(
     found = [*(f"/ip4/{host}/tcp/31330" for host in hosts), "/ip6/2a01:4f8::2/tcp/31330", "/ip6/fd00::2/tcp/31330"]
     own = noted(monkeypatch, found)
     assert [address.split("/")[2] for address in own][:5] == [
-        "188.40.1.2", "2a01:4f8::2", "192.168.1.5", "fd00::2", "172.17.0.1"
-    ]  # fmt: skip
+        "188.40.1.2",
+        "2a01:4f8::2",
+        "192.168.1.5",
+        "fd00::2",
+        "172.17.0.1",
+    ]
     assert own[-1] == "/ip4/169.254.7.7/tcp/31330"
 
     manifest = Manifest.make("reef", parameters=64, theta0="00" * 32, state={"chunk": 64})

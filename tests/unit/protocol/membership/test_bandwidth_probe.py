@@ -70,10 +70,14 @@ class World:
             self.events.append((event, fields))
 
         self.probers[name] = Prober(
-            transport, Always(transport.now()), room=lambda: self.rooms[name], partners=lambda: others,
+            transport,
+            Always(transport.now()),
+            room=lambda: self.rooms[name],
+            partners=lambda: others,
             known=lambda peer: peer != "sim-stranger",
-            refused=lambda peer, reason, fault: self.refused.append((name, peer, reason, fault)), events=events,
-        )  # fmt: skip
+            refused=lambda peer, reason, fault: self.refused.append((name, peer, reason, fault)),
+            events=events,
+        )
         return self.probers[name]
 
     def run(self, program: Callable[[], Awaitable[None]], limit: float = 300.0) -> None:

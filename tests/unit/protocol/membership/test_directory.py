@@ -29,9 +29,15 @@ def test_short_lived_peers_are_forgotten_and_newcomers_taken_in() -> None:
             pass
 
         directory = Directory(
-            transport, FastSigner(transport.peer_id), run, record=record, refused=ignore, changed=ignore, told=ignore,
+            transport,
+            FastSigner(transport.peer_id),
+            run,
+            record=record,
+            refused=ignore,
+            changed=ignore,
+            told=ignore,
             forgotten=ignore,
-        )  # fmt: skip
+        )
         reading = asyncio.create_task(directory.read())
         for number in range(MAX_KNOWN * 2):
             directory.heard(PeerId(f"visitor {number}"))

@@ -101,10 +101,13 @@ def test_a_commit_has_valid_votes_of_a_majority() -> None:
     verify_commit(COMMIT, RUN.manifest, RUN.layout, RUN.verifier)
     false = Vote(1, first.signature)
     for votes, reason in (
-        ([first], "1 distinct votes of 3"), ([first, first], "1 distinct votes of 3"), ([], "0 distinct"),
-        ([first, second, second], "2 distinct votes"), ([first, false], "vote of member 1 does not verify"),
+        ([first], "1 distinct votes of 3"),
+        ([first, first], "1 distinct votes of 3"),
+        ([], "0 distinct"),
+        ([first, second, second], "2 distinct votes"),
+        ([first, false], "vote of member 1 does not verify"),
         ([first, Vote(3, second.signature)], "vote of member 3 does not verify"),
-    ):  # fmt: skip
+    ):
         with pytest.raises(PeerMisbehaved, match=reason):
             verify_commit(Commit(COMMIT.body, votes), RUN.manifest, RUN.layout, RUN.verifier)
 

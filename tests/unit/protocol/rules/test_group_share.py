@@ -37,9 +37,12 @@ CODEC = get_codec("int8")
 class Chain:
     def __init__(self, *, scaling=True, max_group=4, robust=False, **outer):
         self.manifest = Manifest.make(
-            "groups", parameters=64, theta0="00" * 32, round={"max_group": max_group, "quorum": 1, "robust": robust},
+            "groups",
+            parameters=64,
+            theta0="00" * 32,
+            round={"max_group": max_group, "quorum": 1, "robust": robust},
             outer={"group_scaling": scaling, **outer},
-        )  # fmt: skip
+        )
         self.parent = self.position = START
 
     def add(self, peers, tokens=None, clipped=b""):
@@ -144,9 +147,13 @@ def test_a_false_merge_record_is_refused():
     assert clipped_of(body) == {"4": 0, "5": 0.012, "6": 0, "7": 0.8}
     before, own = body.groups
     for clipped, groups in [
-        (bytes(4), body.groups), (b"", body.groups), (body.clipped, ()), (body.clipped, (own,)),
-        (body.clipped, (before, replace(own, tokens=1))), (body.clipped, (replace(before, tokens=1), own)),
-    ]:  # fmt: skip
+        (bytes(4), body.groups),
+        (b"", body.groups),
+        (body.clipped, ()),
+        (body.clipped, (own,)),
+        (body.clipped, (before, replace(own, tokens=1))),
+        (body.clipped, (replace(before, tokens=1), own)),
+    ]:
         with pytest.raises(PeerMisbehaved):
             chain.check(replace(body, merged=MergeRecord(clipped, groups)))
 

@@ -87,13 +87,25 @@ def join(twist: Twist = as_it_is, anchor: Anchor | None = None) -> tuple[Plan | 
     async def ask(transport: SimTransport) -> Plan | None:
         here = Store(MemoryDisk(), RUN.run_id, RUN.layout)
         guide = AnchorTracker(
-            transport, RUN.verifier, MANIFEST, here, events=lambda *_, **__: None, others=list, changed=lambda: None,
-            found=lambda head: None, publish=lambda: None, refused=lambda *_: None,
-        )  # fmt: skip
+            transport,
+            RUN.verifier,
+            MANIFEST,
+            here,
+            events=lambda *_, **__: None,
+            others=list,
+            changed=lambda: None,
+            found=lambda head: None,
+            publish=lambda: None,
+            refused=lambda *_: None,
+        )
         fetcher = Fetcher(
-            transport, RUN.manifest, RUN.layout, RUN.verifier, guide=guide,
+            transport,
+            RUN.manifest,
+            RUN.layout,
+            RUN.verifier,
+            guide=guide,
             report=lambda peer, reason, fault: reports.append(reason),
-        )  # fmt: skip
+        )
         try:
             return await fetcher.plan([PeerId("sim-donor")], GENESIS, here.restorable())
         except Exception as error:

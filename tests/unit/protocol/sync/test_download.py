@@ -34,9 +34,16 @@ def requests(slow_lacks_it, fast_fails_after, **options):
     async def main():
         transport = Mock(now=asyncio.get_running_loop().time, random=random.Random(0))
         downloader = Scripted(
-            transport, silence=5.0, patience=10.0, parallel=4, window=4, progress=Mock(), joins=lambda: False,
-            trusted=list, drop=Mock(),
-        )  # fmt: skip
+            transport,
+            silence=5.0,
+            patience=10.0,
+            parallel=4,
+            window=4,
+            progress=Mock(),
+            joins=lambda: False,
+            trusted=list,
+            drop=Mock(),
+        )
         with pytest.raises(TransportError):
             await downloader.collect(
                 [DownloadItem(0, b"", Mock(), 1)], ["fast", "slow"], Mock(), {"slow": DELAY}, **options
@@ -69,9 +76,16 @@ def test_a_running_download_adds_a_few_of_the_peers_that_have_its_pieces_by_now(
     async def main():
         now = asyncio.get_running_loop().time
         downloader = Scripted(
-            Mock(now=now, random=random.Random(0)), silence=5.0, patience=10.0, parallel=4, window=4, progress=Mock(),
-            joins=lambda: False, trusted=list, drop=Mock(),
-        )  # fmt: skip
+            Mock(now=now, random=random.Random(0)),
+            silence=5.0,
+            patience=10.0,
+            parallel=4,
+            window=4,
+            progress=Mock(),
+            joins=lambda: False,
+            trusted=list,
+            drop=Mock(),
+        )
 
         def holders():
             return ["slow", *map(str, range(100))] if now() > 20 else ["slow"]

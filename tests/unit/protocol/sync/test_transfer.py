@@ -650,7 +650,7 @@ def test_a_donor_that_dies_after_its_offer_costs_t_where_another_can_stand_in(ki
     took, world = planned(
         wedged=lambda transport: Wedged(transport, filled(), kind),
         other=lambda transport: Late(transport, filled(), late),
-    )  # fmt: skip
+    )
     assert SILENCE <= took < 1.6 * SILENCE
     assert set(world.reports) == {"wedged"}
     took, world = planned(slow=lambda transport: Slow(transport, filled(), kind))
@@ -671,8 +671,9 @@ def test_who_does_not_say_what_head_it_has_holds_up_nobody() -> None:
 
     world = World(
         mute=lambda transport: Wedged(transport, filled(), GetHeads),
-        late=lambda transport: Late(transport, filled(), 0.1 * SILENCE), a=filled(11),
-    )  # fmt: skip
+        late=lambda transport: Late(transport, filled(), 0.1 * SILENCE),
+        a=filled(11),
+    )
     plan = world.run(program)
     assert plan is not None
     assert plan.head == TIP, "others have a moment longer than the first"
@@ -690,9 +691,10 @@ def test_a_liar_that_is_first_to_answer_does_not_keep_the_late_from_being_heard(
 
     store = empty()
     world = World(
-        liar=lying, mute=lambda transport: Wedged(transport, filled(), GetHeads),
+        liar=lying,
+        mute=lambda transport: Wedged(transport, filled(), GetHeads),
         late=lambda transport: Late(transport, filled(), SILENCE),
-    )  # fmt: skip
+    )
     plan = world.fetch(store)
     assert plan is not None
     assert plan.head == TIP
@@ -979,9 +981,12 @@ def test_what_is_being_given_stays_however_long_that_takes() -> None:
 def test_a_request_waits_once_for_the_thread_that_reads() -> None:
     """It waited twice: to note what the client uses, and for the answer. An old chunk was looked for twice, too."""
     requests: list[tuple[Any, type]] = [
-        (GetHeads(), Heads), (GetChain(TIP.id, 9), Chain), (GetHashes(POSITIONS[7].head.id), Data),
-        (GetBlob(POSITIONS[7].head.id, 0), Data), (GetChunk(CHAIN[8][0].body.chunks[0].hash), Data),
-    ]  # fmt: skip
+        (GetHeads(), Heads),
+        (GetChain(TIP.id, 9), Chain),
+        (GetHashes(POSITIONS[7].head.id), Data),
+        (GetBlob(POSITIONS[7].head.id, 0), Data),
+        (GetChunk(CHAIN[8][0].body.chunks[0].hash), Data),
+    ]
 
     async def program(transport: Transport, fetcher: Fetcher, donors: list[PeerId]) -> None:
         world.network.offload_seconds = lambda *_: 1.0
@@ -1002,9 +1007,13 @@ def test_members_of_a_round_have_places_and_chunks_at_once_and_joiners_the_rest(
 
     def make(transport: Transport) -> StateServer:
         return StateServer(
-            transport, filled(), limits=limits, busy=lambda: True, member=lambda peer: peer == "sim-joiner",
+            transport,
+            filled(),
+            limits=limits,
+            busy=lambda: True,
+            member=lambda peer: peer == "sim-joiner",
             recent={b"c" * 32: chunk}.get,
-        )  # fmt: skip
+        )
 
     blob = GetBlob(POSITIONS[7].head.id, 0)
     world = World(a=make)

@@ -255,9 +255,15 @@ SPECIFICATION = Path(__file__).parents[4] / "docs/spec/records.md"
 @pytest.mark.skipif(not SPECIFICATION.exists(), reason="the documents are not beside the tests")
 def test_vectors_of_the_specification() -> None:
     record = make(
-        addresses=("/ip4/127.0.0.1/tcp/31337",), head=GENESIS, step_time=0.0, tokens=0, upload=0.0, download=0.0,
-        reachable=False, name="reef",
-    )  # fmt: skip
+        addresses=("/ip4/127.0.0.1/tcp/31337",),
+        head=GENESIS,
+        step_time=0.0,
+        tokens=0,
+        upload=0.0,
+        download=0.0,
+        reachable=False,
+        name="reef",
+    )
     vectors = "".join(SPECIFICATION.read_text(encoding="utf-8").split())
     sealed = seal_record(record, SIGNER)
     assert len(sealed) == 295

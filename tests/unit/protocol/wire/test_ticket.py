@@ -104,9 +104,14 @@ def test_the_largest_badge_fits_a_roster_and_a_hello():
 
 def test_books_agree_whatever_the_order_of_their_entries():
     entries = [
-        badge("a", 9), badge("b", 5), badge("a", 3, SECOND), badge("c", 5), badge("d", 7), badge("b", 6, SECOND),
+        badge("a", 9),
+        badge("b", 5),
+        badge("a", 3, SECOND),
+        badge("c", 5),
+        badge("d", 7),
+        badge("b", 6, SECOND),
         make_issue(RUN, OWNER, INVITATION.ticket, 1, "lab"),
-    ]  # fmt: skip
+    ]
     digests = set()
     for seed in range(50):
         book = TicketBook(RUN, OWNER.peer_id)
@@ -129,9 +134,11 @@ def test_a_damaged_file_is_reported_and_admits_nobody_else(tmp_path):
     (path,) = tmp_path.iterdir()
     data = path.read_bytes()
     for content, expected, warns in [
-        (data, own, False), (b"", None, True), (data[:-9], None, True),
+        (data, own, False),
+        (b"", None, True),
+        (data[:-9], None, True),
         (data[:-1] + bytes([data[-1] ^ 1]), own, True),
-    ]:  # fmt: skip
+    ]:
         path.write_bytes(content)
         book, warnings = TicketBook(RUN, OWNER.peer_id), []
         assert file.load(book, warnings.append) == expected

@@ -65,9 +65,17 @@ class Node:
     def record(self, lifetime: float = 60.0, at: float | None = None) -> bytes:
         now = time.time() if at is None else at
         return seal_record(
-            Record(run=RUN, peer=self.peer, issued=now, expires=now + lifetime, addresses=(), state="training",
-                   head=GENESIS), self.signer,
-        )  # fmt: skip
+            Record(
+                run=RUN,
+                peer=self.peer,
+                issued=now,
+                expires=now + lifetime,
+                addresses=(),
+                state="training",
+                head=GENESIS,
+            ),
+            self.signer,
+        )
 
     async def publish(self) -> bool:
         return await self.dht.publish(self.key, self.record(), 60)

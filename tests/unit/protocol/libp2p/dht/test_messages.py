@@ -30,10 +30,11 @@ NOW = 1.76e9
 
 @given(
     st.dictionaries(
-        st.text(min_size=1, max_size=60), st.tuples(st.binary(max_size=MAX_VALUE - 3), st.floats(allow_nan=False)),
+        st.text(min_size=1, max_size=60),
+        st.tuples(st.binary(max_size=MAX_VALUE - 3), st.floats(allow_nan=False)),
         max_size=20,
     )
-)  # fmt: skip
+)
 def test_dictionaries_there_and_back(entries: dict[str, tuple[bytes, float]]) -> None:
     items = [(peer, value, expires) for peer, (value, expires) in entries.items()]
     assert unpack_dictionary(pack_dictionary(items)) == [(peer, encode(value), at) for peer, value, at in items]

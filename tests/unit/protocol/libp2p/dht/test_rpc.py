@@ -129,9 +129,12 @@ def test_false_records_are_dear(monkeypatch: pytest.MonkeyPatch) -> None:
         false[-1] ^= 1
         one = storing(stranger.key, encode(stranger.peer), encode(bytes(false)))
         twelve = dht_pb2.StoreRequest(
-            keys=[*one.keys] * 12, subkeys=[*one.subkeys] * 12, values=[*one.values] * 12,
-            expiration_time=[*one.expiration_time] * 12, in_cache=[False] * 12,
-        )  # fmt: skip
+            keys=[*one.keys] * 12,
+            subkeys=[*one.subkeys] * 12,
+            values=[*one.values] * 12,
+            expiration_time=[*one.expiration_time] * 12,
+            in_cache=[False] * 12,
+        )
         monkeypatch.setattr(Ed25519Signer, "verify", counted)
         with pytest.raises(Exception, match="one record"):
             await stranger.calls(other, "rpc_store", twelve)
