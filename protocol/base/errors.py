@@ -12,6 +12,7 @@
     │   │   └── SignatureError      3   a manifest whose signature does not verify
     ├── NetworkError                4   an address is invalid or unreachable
     │   ├── AddressError            4   a run address that cannot be parsed
+    │   │   └── PagePrivate         4   a run's web page answers only those who have its link
     │   ├── TicketRefused           4   the run does not accept this peer's ticket
     │   ├── Banned                  4   the organiser has banned this peer
     │   │   └── Removed             3   this peer has kept failing its audits
