@@ -99,7 +99,7 @@ def suspects(
         if record.is_named:
             found.append(row(peer, FAILED_AUDITS, describe_failures(record), record.checked_step))
         elif isinstance(record, ShortRecord):
-            found.append(row(peer, PARTIAL_WORK, record.describe(), record.checked_step))
+            found.append(row(peer, PARTIAL_WORK, record.describe()))
     for peer, one in sorted(riders.items()):
         finding = f"sent {_IDLE.get(one.kind, 'no work')} in {one.idle_rounds} of its last {one.rounds} rounds"
         found.append(row(peer, "free rider", finding))

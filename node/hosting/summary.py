@@ -249,13 +249,13 @@ class Summary:
             what = "To make an invitation:"
             if self.manifest.access.admit == "earned":
                 what = "Strangers wait in line. To invite your own nodes and your friends, who are trusted at once:"
-            command = "issue"
+            command = f"atoll ticket issue {run} --key {self._key}"
             if self.folder.link.is_private:
-                command = "new-link"
+                command = f"atoll ticket new-link {run} --key {self._key}"
                 what = "Only those with the link can join or watch. If it leaks:"
                 if "link" not in fields:
                     what = "This server has no valid link, so its page opens to nobody. To make a new one:"
-            blocks.append([what, f"atoll ticket {command} {run} --key {self._key}"])
+            blocks.append([what, command])
         if "link" in fields and fields["url"].startswith("http:") and not self._is_local:
             blocks.append(
                 ["With plain http, a hostile network can steal the link from a browser, but not from a node."]

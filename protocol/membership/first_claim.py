@@ -15,7 +15,7 @@ from .ticket_book import Reason
 from .ticket_exchange import FRAME_LIMIT, PROTOCOL, Answer, Hello
 
 _CAUSES: dict[Reason, str] = {
-    "foreign": "the invitation, or the key of --key, is not this run's",
+    "foreign": "the invitation, or the owner's key, is not this run's",
     "revoked": "the link has been replaced, or the invitation revoked",
     "expired": "the invitation has expired",
 }

@@ -14,7 +14,14 @@ ROOT = Path(__file__).resolve().parents[2]
 PRODUCT = ("src", "protocol", "monitoring", "node", "bootstrap")
 SIMULATOR = ("protocol/sim", "tests/churn", "tests/simulated")
 """The folders whose own modules decide what a seed does and how it is scored."""
-SUPPORT = ("tests/__init__.py", "tests/commands.py", "bench/support/__init__.py", "bench/support/options.py")
+SUPPORT = (
+    "tests/__init__.py",
+    "tests/commands.py",
+    "tests/support/__init__.py",
+    "tests/support/patching.py",
+    "bench/support/__init__.py",
+    "bench/support/options.py",
+)
 """What the simulator imports besides."""
 
 Files = dict[str, bytes | PurePosixPath]

@@ -81,7 +81,9 @@ def test_a_host_keeps_its_options_and_its_signed_run(folder):
 @pytest.mark.slow
 @pytest.mark.parametrize("folder", HOSTS)
 def test_a_run_replays_to_the_same_state_and_credits(atoll, folder):
-    assert is_part(EXPECTED["verify"][folder], atoll("verify", folder))
+    expected = EXPECTED["verify"][folder]
+    suspects = [{key: value for key, value in row.items() if key != "finding"} for row in expected["suspects"]]
+    assert is_part(expected | {"suspects": suspects}, atoll("verify", folder))  # A message may be reworded.
 
 
 @pytest.mark.parametrize("folder", FOLDERS)

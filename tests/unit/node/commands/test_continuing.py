@@ -87,7 +87,7 @@ def test_dtype_and_chat_are_checked(sign, tmp_path, capsys):
 def test_a_new_run_balances_its_experts_and_an_older_one_is_warned(sign, llama, tmp_path):
     experts = tiny_models.write_model(tmp_path / "experts", "qwen3_moe")
     new, old = sign("--model", experts), sign("--model", experts, "--protocol", "3", name="old")
-    assert (new.protocol, new.model["router_aux_loss_coef"], model_faults(new)) == (10, 0.001, [])
+    assert (new.protocol, new.model["router_aux_loss_coef"], model_faults(new)) == (12, 0.001, [])
     assert "router_aux_loss_coef" not in old.model
     assert "without its balancing loss" in model_faults(old)[0]
     assert model_faults(sign("--model", llama, "--protocol", "3", name="dense")) == []

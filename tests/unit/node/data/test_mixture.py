@@ -113,7 +113,7 @@ def test_a_change_records_the_units_that_were_not_leased_as_gaps():
 @pytest.mark.slow
 def test_text_and_examples_are_mixed_by_their_weights(capsys):
     manifest = signed(*mixed("x:0.5", "y:0.3", "chats.jsonl:0.2"), "--epochs", "1")
-    assert (manifest.protocol, manifest.data["weights"]) == (10, "0.5,0.3,0.2")
+    assert (manifest.protocol, manifest.data["weights"]) == (12, "0.5,0.3,0.2")
     assert "chats.jsonl: 20.0%, 1" in capsys.readouterr().out
     samples = samples_of(manifest)
     batch = samples.batch(np.arange(100))
