@@ -23,6 +23,7 @@ from atoll.node.models.loss import next_token_loss
 from atoll.node.sizing.audit import sketch_values
 from atoll.node.sizing.passes import pass_lengths
 from atoll.protocol.audit.prober import Match, Update
+from atoll.protocol.base.vectors import Floats
 
 from .held_model import HeldModel
 from .passes.trimming import trim, trimmed_lengths
@@ -165,7 +166,11 @@ class Probes:
         products = torch.stack([probe.products for probe in self._probes])
         sizes = torch.tensor([float(tile.size) for tile in self._compared])
         spread = products.std(0, correction=0)
-        scores = products @ torch.where(spread > 0, sizes.sqrt() / spread, 0.0)
+        weights = torch.where(spread > 0, sizes.sqrt() / spread, 0.0)
+
+        def scores_in(tiles: Tensor) -> tuple[Floats, Floats]:
+            scores = products @ (weights * tiles)
+            return scores[is_claimed].numpy(), scores[~is_claimed].numpy()
 
         similarities = torch.zeros(len(products), len(products))
         lengths = []
@@ -174,8 +179,11 @@ class Probes:
             sketches = torch.stack(of_tile).float()
             similarities += size * sketches @ sketches.T
             lengths.append(sketches[is_claimed].sum(0).norm())
-        alignments = _alignments(products[is_claimed].sum(0), torch.stack(lengths), sizes)
-        return Match(scores[is_claimed].numpy(), scores[~is_claimed].numpy(), alignments, _distinctness(similarities))
+        sum_lengths = torch.stack(lengths)
+        halves = _halves(sizes * (sum_lengths > 0))
+        alignments = _alignments(products[is_claimed].sum(0), sum_lengths, halves)
+        half_scores = [scores_in(half > 0) for half in halves]
+        return Match(*scores_in(sizes > 0), alignments, _distinctness(similarities), half_scores)
 
     def _gradient(self, row: Batch) -> list[Tensor] | None:
         """Return the tiles of a row's gradient, each with a length of 1 or 0, or None if it has none.
@@ -211,20 +219,22 @@ class Probes:
         ]
 
 
-def _alignments(products: Tensor, lengths: Tensor, sizes: Tensor) -> tuple[float, float]:
-    """Return how far an update points along a sum of gradients, in the first half of the tiles and in the second.
+def _halves(sizes: Tensor) -> list[Tensor]:
+    """Return the sizes of the tiles in the first half of the model and in the second, with 0 for the other tiles."""
+    is_early = sizes.cumsum(0) - sizes / 2 <= sizes.sum() / 2
+    return [sizes * chosen for chosen in (is_early, ~is_early) if (sizes * chosen).any()]
+
+
+def _alignments(products: Tensor, lengths: Tensor, halves: Sequence[Tensor]) -> tuple[float, float]:
+    """Return how far an update points along a sum of gradients in each half of the model.
 
     Args:
         products: For each tile, the sum of the gradients' products with the update.
         lengths: For each tile, the length of the sum of the gradients. Noise gives products of about that size.
-        sizes: The values in each tile.
+        halves: The result of :func:`_halves`.
     """
-    has_gradient = lengths > 0
-    sizes = sizes * has_gradient
-    z = torch.where(has_gradient, products / lengths, 0.0)
-    is_early = sizes.cumsum(0) - sizes / 2 <= sizes.sum() / 2
-    halves = [sizes * chosen for chosen in (is_early, ~is_early) if (sizes * chosen).any()]
-    found = [float(z @ weights.sqrt() / weights.sum().sqrt()) for weights in halves] or [0.0]
+    z = torch.where(lengths > 0, products / lengths, 0.0)
+    found = [float(z @ sizes.sqrt() / sizes.sum().sqrt()) for sizes in halves] or [0.0]
     return found[0], found[-1]
 
 

@@ -162,7 +162,8 @@ def specific_evidence(look: Look, standard: Standard) -> float:
 def general_evidence(look: Look, standard: Standard) -> float:
     if look.is_aligned:
         return -CLEAR_FAULT / 2
-    return CLEAR_FAULT if standard.must_align and look.alignment < UNRELATED else 0.0
+    is_unrelated = look.alignment < UNRELATED and not look.is_found_in_both_halves
+    return CLEAR_FAULT if standard.must_align and is_unrelated else 0.0
 
 
 def share_found(look: Look, standard: Standard) -> float:

@@ -19,6 +19,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from atoll.protocol.base.vectors import Floats
+
 from .prober import Match
 
 FEWEST_PROBES = 12
@@ -28,13 +30,24 @@ TELLING = 2.5
 WITNESSING = 2.0
 """The predicted z from which a look shows how well the specific test works in its round."""
 ALIGNED, UNRELATED = 4.0, 2.5
-"""The alignments above which the general test finds work, and below which it finds none. Honest work gives over 10."""
+"""The alignments above which the general test finds work, and below which it finds none. Honest work often gives 10."""
 CLEARLY_ALIGNED = 3 * UNRELATED
 """The alignment from which a look shows that the general test works in its round."""
 MOST_DEMANDED = 2.0
 """A higher z never counts against a member. Honest work with AdamW or LoRA can stay far below its prediction."""
 GENERAL_SIGNAL = 5.5
 """The findability times the root of the rows from which honest work is reliably aligned, such as 1 with 32 rows."""
+
+
+def _highest_z(rows: int, controls: int) -> float:
+    """Return the z at which every row beats all controls, such as 6.9 with 32 of each."""
+    return math.sqrt(3 * rows * controls / (rows + controls + 1))
+
+
+def _z_of(scores: Floats, control_scores: Floats) -> float:
+    """Return the result of the Mann-Whitney test."""
+    wins = np.sign(scores[:, None] - control_scores)
+    return _highest_z(*wins.shape) * float(wins.mean()) if wins.size else 0.0
 
 
 @dataclass(frozen=True)
@@ -51,6 +64,9 @@ class Look:
     alignment: float
     """The lower one of the two halves of the model."""
     is_aligned_if_honest: bool
+    is_found_in_both_halves: bool = False
+    """Whether the specific test finds the rows in each half of the model alone. A low alignment then means nothing: an
+    honest update can point against what its rows share, as it does when the run has just overshot in that direction."""
     missed: tuple[int, int] = (0, 0)
     """The rows that match no better than the median control, and those whose loss the update does not lower."""
 
@@ -60,17 +76,17 @@ class Look:
         controls = len(match.control_scores)
         # Every other row of the claim disturbs a row's score a little, and those disturbances add up like noise.
         findability = match.distinctness / math.sqrt(claimed_rows) if rows + controls >= FEWEST_PROBES else 0.0
-        # This is the Mann-Whitney test. With 32 rows and 32 controls, a z of 6.9 means that every row beats them all.
-        highest_z = math.sqrt(3 * rows * controls / (rows + controls + 1))
-        wins = np.sign(match.scores[:, None] - match.control_scores)
+        half_zs = [_z_of(*scores) for scores in match.half_scores]
         median = np.median(match.control_scores) if controls else -math.inf
         return cls(
             rows=rows,
             steps=steps,
-            z=highest_z * float(wins.mean()) if wins.size else 0.0,
-            predicted=highest_z * math.erf(findability / 2),  # The wins of normal scores that are shifted by so much
+            z=_z_of(match.scores, match.control_scores),
+            # Normal scores that are shifted by the findability reach this share of the highest z.
+            predicted=_highest_z(rows, controls) * math.erf(findability / 2),
             alignment=min(match.alignments),
             is_aligned_if_honest=findability * math.sqrt(rows) >= GENERAL_SIGNAL,
+            is_found_in_both_halves=min(half_zs, default=0.0) >= TELLING,
             missed=(int((match.scores <= median).sum()), int((match.scores <= 0).sum())),
         )
 

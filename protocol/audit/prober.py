@@ -42,6 +42,8 @@ class Match(NamedTuple):
     distinctness: float
     """How unlike each other the gradients are: the product of one with itself, in standard deviations of its products
     with the others. No update has any influence on it."""
+    half_scores: Sequence[tuple[Floats, Floats]] = ()
+    """The scores of the rows and of the controls in each half of the model alone."""
 
 
 class Prober(Protocol):

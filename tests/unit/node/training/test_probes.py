@@ -51,13 +51,14 @@ def test_trained_rows_are_found_as_well_as_predicted_in_their_update_and_in_no_o
     toy, start, update = trained
     honest = look_at(toy, start, update, half=half)
     assert honest.z > 0.6 * honest.predicted > TELLING
-    assert (honest.is_aligned, honest.is_aligned_if_honest) == (True, True)
+    assert (honest.is_aligned, honest.is_aligned_if_honest, honest.is_found_in_both_halves) == (True, True, True)
     for false in np.random.default_rng(1).permutation(update), np.zeros_like(update):
         look = look_at(toy, start, false, half=half)
         assert (look.z < TELLING, look.alignment < UNRELATED) == (True, True)
         assert look.predicted == pytest.approx(honest.predicted, rel=0.02), "a member has moved its own standard"
 
 
+@pytest.mark.slow
 def test_noise_is_aligned_by_one_standard_deviation(trained):
     toy, start, update = trained
     noises = np.random.default_rng(0).standard_normal((12, len(update)), np.float32)
@@ -87,7 +88,8 @@ def test_an_update_of_the_matrices_at_one_end_fails_the_general_test(trained, ke
     place = asyncio.run(toy.prober().matrices())[kept]
     cut_short = np.zeros_like(update)
     cut_short[place] = update[place]
-    assert look_at(toy, start, cut_short).alignment < UNRELATED
+    look = look_at(toy, start, cut_short)
+    assert (look.alignment < UNRELATED, look.is_found_in_both_halves) == (True, False)
 
 
 def test_an_update_is_judged_by_its_known_values(trained):
@@ -130,6 +132,7 @@ def test_after_an_evaluation_a_running_check_gets_the_model_for_as_long(trained,
     assert has_evaluated.wait(30)
 
 
+@pytest.mark.slow
 def test_evaluations_and_probes_take_turns_on_one_model(trained):
     toy, start, update = trained
     expected = toy.evaluator.loss(toy.initial, every=100)

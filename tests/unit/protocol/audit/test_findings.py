@@ -121,6 +121,14 @@ def test_members_with_very_short_rounds_set_no_standard():
     assert Run().checks_until_named(weak, look(5.0, steps=5)) == 3
 
 
+def test_an_update_that_shows_its_rows_in_both_halves_need_not_be_aligned():
+    """Real nodes have reached a z of 7.6 with an alignment of -0.4."""
+    found, missed = match(3.0)[:2], match(0.0)[:2]
+    honest, cut_short = (Match(*found, (9.0, -0.4), 30.0, [found, late]) for late in (found, missed))
+    assert Run().checks_until_named(Look.of(honest, 400, 10)) == math.inf
+    assert Run().checks_until_named(Look.of(cut_short, 400, 10)) == 3
+
+
 def test_rows_that_are_clearly_found_never_count_against_their_member():
     assert Run().checks_until_named(look(2.5, predicted=9.0), look(9.0, predicted=9.0)) == math.inf
 
