@@ -330,14 +330,14 @@ def test_a_short_run_of_few_nodes_has_the_audits_to_name_a_cheat():
 @pytest.mark.long
 def test_audits_keep_to_their_share_and_leave_the_rounds_as_they_are():
     audited_run, plain = (
-        swarm_of(toy=ArithmeticToy(nodes=4, rounds=30)),
-        swarm_of(toy=ArithmeticToy(nodes=4, rounds=30)),
+        swarm_of(toy=ArithmeticToy(nodes=4, rounds=100)),
+        swarm_of(toy=ArithmeticToy(nodes=4, rounds=100)),
     )
     plain.crash("auditor")
     for swarm in audited_run, plain:
         play(swarm, swarm.until(lambda: False, 600))
-    first_passes = 2 * 3 * 2 * ROWS
-    assert first_passes / 3 < audited_run.prober.units < first_passes + 2 * allowance.TOKEN_SHARE * 30 * 4 * 80
+    first_passes = 3 * len(MEMBERS) * 2 * ROWS
+    assert first_passes / 3 < audited_run.prober.units < first_passes + 2 * allowance.TOKEN_SHARE * 100 * 4 * 80
     assert audited_run.commit_times()[-1] <= 1.02 * plain.commit_times()[-1]
 
 
@@ -349,7 +349,7 @@ def test_audits_keep_to_their_share_and_leave_the_rounds_as_they_are():
     ],
 )
 def test_with_the_real_learner_only_the_cheat_is_named(tmp_path, conduct):
-    toy = Toy(tmp_path, nodes=4, rounds=80)
+    toy = Toy(tmp_path, nodes=4, rounds=300 if conduct.startswith("lazy") else 80)  # A large claim is judged slowly.
     swarm = swarm_of({"p0": conduct}, toy=toy, steps={}, log=False, probe_time=AuditedSwarm.probe_time)
     play(swarm, swarm.until(swarm.failing, 6000))
     assert swarm.failing() == {"p0"}
