@@ -7,7 +7,7 @@ is measured first, to choose a number of rounds that takes the given CPU time. L
 ::
 
     python -m bench.learning_sweep --cpu-seconds 60 --write sweep.md
-    python -m bench.learning_sweep --new-run rules cost8 --json trials.json
+    python -m bench.learning_sweep --new-run rules late --json trials.json
 """
 
 from __future__ import annotations

@@ -66,7 +66,7 @@ def _read(files: Iterable[Path]) -> Texts:
     for file in sorted(files):
         if not file.is_symlink():
             content = file.read_bytes()
-            yield (gzip.decompress(content) if file.suffix == ".gz" else content).decode("utf-8", "ignore")
+            yield (gzip.decompress(content) if file.suffix in (".gz", ".dz") else content).decode("utf-8", "ignore")
 
 
 def _debian(pattern: str, *packages: str) -> Texts:
@@ -125,6 +125,7 @@ def _conversations() -> Texts:
 
 KINDS: dict[str, Callable[[Path], None]] = {
     "prose": lambda folder: _write_joined(folder, ".txt", 24 * MB, _manuals()),
+    "dictionary": lambda folder: _write_joined(folder, ".txt", 40 * MB, _debian("*.dict.dz", "dict-gcide")),
     "code": lambda folder: _write_joined(folder, ".py", 40 * MB, _torch("*.py")),
     "headers": lambda folder: _write_joined(folder, ".h", 24 * MB, _torch("*.h")),
     "log": lambda folder: _write_one(folder / "server.txt", 24 * MB, _log_lines()),

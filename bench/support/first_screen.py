@@ -6,27 +6,25 @@ import contextlib
 import json
 import random
 import re
-import socket
 import subprocess
 import sys
 import time
 import tomllib
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
-from tests.support.browser import chromium, fetch, open_page
+from tests.support.browser import chromium, open_page
 
 from atoll.__main__ import run as atoll
 from atoll.node.data.rehearsal import conversations
 from atoll.node.monitor.events import EVENT_FILE, read_events
 from atoll.node.organiser.drafts.scaling import tuning_epochs
-from atoll.node.swarm.launch import relayed, start_node
-from atoll.node.swarm.processes import Family, Interrupts, child_environment
 from atoll.protocol.rules.manifest import Manifest
 
 from .common import Row
+from .hosting import first_use, hosting
 from .judge import Fact, Judge, chat, read_set, varied_chats
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -54,14 +52,8 @@ def _time_plain_loop(folder: Path, chats: int) -> float:
     words = [MODEL, str(folder / "chats.jsonl"), f"{tuning_epochs(chats):.0f}", UNRELATED_PROMPT]
     began = time.monotonic()
     command = [sys.executable, "-m", "bench.support.plain_lora", *words]
-    subprocess.run(command, env=_first_use(folder), stdout=sys.stderr, check=True)
+    subprocess.run(command, env=first_use(folder), stdout=sys.stderr, check=True)
     return time.monotonic() - began
-
-
-def _first_use(folder: Path) -> dict[str, str]:
-    """Return the environment of a user who has set no threads, and has never run atoll."""
-    environment = child_environment(1) | {"XDG_STATE_HOME": str(folder / "state-home")}
-    return {name: value for name, value in environment.items() if not name.endswith("_NUM_THREADS")}
 
 
 def measure_handbook(folder: Path, name: str) -> Row:
@@ -122,51 +114,22 @@ def _train_chats(folder: Path, chats: Sequence[list[Row]], seed: int, picture: P
 
 
 def _train_hosted(folder: Path, options: list[str], picture: Path | None = None) -> tuple[Any, Row]:
-    """Run the server and two nodes, and time them up to the first answer.
-
-    Their further options only keep them on this machine, and in ``folder``.
-    """
-    environment = _first_use(folder)
-    address_file = folder / "address"
-    http = f"127.0.0.1:{_free_port()}"
-    url = f"http://{http}/"
-    options = [*options, "--state", str(folder / "host"), "--address-file", str(address_file)]
-    options += ["--public-name", "127.0.0.1", "--listen", f"127.0.0.1:{_free_port()}", "--http", http]
-    with Interrupts() as interrupts, Family() as family:
-        began = time.monotonic()
-        family.start("host", folder / "host-log", ["atoll", "host", *options], environment)
-
-        def wait_until(condition: Callable[[], object]) -> None:
-            while not condition():
-                if interrupts.wait(0.5):
-                    raise KeyboardInterrupt
-                for child in family.children.values():
-                    if child.code:
-                        raise relayed(child)
-
-        def page() -> Row:
-            return json.loads(fetch(f"{url}api/run"))
-
-        wait_until(address_file.exists)
-        nodes = [start_node(family, folder, index, url, environment) for index in range(2)]
+    """Run the server and two nodes, and time them up to the first answer."""
+    began = time.monotonic()
+    with hosting(folder, options) as server:
+        nodes = [server.start_node(index) for index in range(2)]
         if picture is not None:
-            wait_until(lambda: page()["done"] >= PICTURED_AT)
-            _take_picture(url, picture)
-        wait_until(lambda: all(node.code is not None for node in nodes))
-        question = ["generate", url, "--chat", "--temperature", "0", "--prompt", UNRELATED_PROMPT, "-n", "32"]
-        subprocess.run([sys.executable, "-m", "atoll", *question], env=environment, stdout=sys.stderr, check=True)
+            server.wait_until(lambda: server.page()["done"] >= PICTURED_AT)
+            _take_picture(server.url, picture)
+        server.wait_until(lambda: all(node.code is not None for node in nodes))
+        question = ["generate", server.url, "--chat", "--temperature", "0", "--prompt", UNRELATED_PROMPT, "-n", "32"]
+        subprocess.run([sys.executable, "-m", "atoll", *question], env=first_use(folder), stdout=sys.stderr, check=True)
         seconds = time.monotonic() - began
-        log = folder / "host-log" / "output.log"
-        wait_until(lambda: "has finished at" in log.read_text())
-        verdict = page()["verdict"]["text"]
+        server.wait_until(lambda: "has finished at" in server.log.read_text())
+        verdict = server.page()["verdict"]["text"]
     model, row = _exported(folder / "node-0")
-    plan = next(line for line in log.read_text().splitlines() if line.startswith("plan "))
+    plan = next(line for line in server.log.read_text().splitlines() if line.startswith("plan "))
     return model, row | {"verdict": verdict, "plan": " ".join(plan.split()[1:]), "seconds": seconds}
-
-
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return probe.getsockname()[1]
 
 
 def _take_picture(url: str, file: Path) -> None:

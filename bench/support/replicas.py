@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import cast
 
@@ -18,14 +19,18 @@ from torch import Tensor, nn
 from torch.fx.experimental.proxy_tensor import make_fx
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, ModelConfig
 from atoll.node.models.network import Network
 from atoll.node.models.tensor_specs import count_parameters
 from atoll.node.models.transformer import Transformer
 from atoll.node.training.optim import InnerOptimizer
+from atoll.protocol.diloco.outer_step import outer_step
 
 Floats = NDArray[np.float32]
 Gradients = Callable[[list[Tensor], Tensor], list[Tensor]]
+COMPILED_FROM = 200
+"""Runs of fewer steps, as in the tests, do not compile their pass."""
 
 
 class Replicas:
@@ -71,6 +76,44 @@ class Replicas:
         sizes = [stack[0].numel() for stack in self._stacks]
         for stack, part in zip(self._stacks, torch.from_numpy(shift).split(sizes, dim=1), strict=True):
             stack += part.view_as(stack)
+
+
+@dataclass(frozen=True)
+class Rounds:
+    """The inner steps of a round, its outer step, and the steps that the nodes take until its average arrives."""
+
+    inner_steps: int
+    lr: float
+    momentum: float
+    delay: int = 0
+
+
+def train_replicas(model: ModelConfig, inner: InnerConfig, tokens: NDArray[np.int64], rounds: Rounds) -> Floats:
+    """Return the weights after a run with exact averages on ``tokens`` [steps, copies, batch, context + 1]."""
+    steps, count = tokens.shape[:2]
+    weights = spec_of(model).initial()
+    replicas = Replicas(model, inner, weights, count, is_compiled=steps >= COMPILED_FROM)
+    momentum = np.zeros_like(weights)
+
+    def commit(frozen: Floats) -> None:
+        outer_step(weights, momentum, weights - frozen.mean(axis=0), rounds.lr, rounds.momentum)
+        replicas.move(weights - frozen)  # Steps since the snapshot are carried over, as with round.merge = "carry".
+
+    frozen = None
+    for step, batches in enumerate(tokens, 1):
+        replicas.step(batches, (step - 1) / steps)
+        if step == steps:
+            continue
+        into_round = step % rounds.inner_steps
+        if into_round == 0:
+            frozen = replicas.weights()
+        if frozen is not None and into_round == rounds.delay:
+            commit(frozen)
+            frozen = None
+    if frozen is not None:
+        commit(frozen)
+    commit(replicas.weights())
+    return weights
 
 
 @functools.cache

@@ -1,4 +1,4 @@
-"""Tests the rules of a new run at equal tokens, against other settings and against one tuned process.
+"""Tests the rules of a new run at equal tokens, against other settings.
 
 Equal nodes are :class:`.replicas.Replicas`, whose plain mean takes the protocol's outer step. Codecs, clipping and
 faults are left to ``bench.volunteers.crowd`` and ``atoll compare``, which cost several times as much.
@@ -17,28 +17,20 @@ from typing import Any
 import numpy as np
 
 from atoll.node.compare.statistics import paired
-from atoll.node.compare.token_cost import cost_on_curve
 from atoll.node.data.units import Units
-from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
 from atoll.node.organiser.drafts.new_draft import DraftOptions, make_draft
 from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.training.evaluate import Evaluator
-from atoll.protocol.diloco.outer_step import outer_step
 from atoll.protocol.rules.manifest import Manifest
 
 from .common import Row, read_rows, stamp, write_rows
-from .replicas import Replicas
+from .replicas import Rounds, train_replicas
 
 CONTEXT = 32
 STEPS = 1200
-COMPILED_FROM = 200
-"""Shorter trials, as in the tests, do not compile their pass."""
 PLAIN: dict[str, Any] = {"momentum": 0.95, "rate": 3**-0.5, "beta2": 0.95, "warmup_steps": 40}
 """The usual settings of one process, against which the rules are tested."""
-RATES, MOMENTA = (0.6, 1.0, 1.5), (0.75, 0.85, 0.95)
-"""The factors on Muon's rate, and the momenta, with which the one process is tuned."""
-TUNING_SEED = 1000
 
 
 @dataclass(frozen=True)
@@ -47,15 +39,13 @@ class Trial:
 
     planned: int = 8
     nodes: int = 8
-    """The nodes that divide the batch. One alone is a plain process without outer steps."""
+    """The nodes that divide the batch."""
     batch: int = 16
     """The sequences in a step of all nodes together."""
     width: int = 32
     inner_steps: int = 10
     delay: int = 0
     """The inner steps that the nodes take while a round is running."""
-    share: float = 1.0
-    """Of :data:`STEPS`."""
     rate: float = 1.0
     """A factor on Muon's rate."""
     momentum: float | None = None
@@ -64,7 +54,7 @@ class Trial:
 
     @property
     def steps(self) -> int:
-        return round(self.share * STEPS)
+        return STEPS
 
     @property
     def tokens(self) -> int:
@@ -92,12 +82,7 @@ def settings_of(trial: Trial, seed: int) -> Row:
     if trial.warmup_steps is not None:
         inner["warmup"] = min(trial.warmup_steps / trial.steps, 0.5)
     settings = {"model": {**run.model, "seed": seed}, "inner": inner, "nodes": trial.nodes, "steps": trial.steps}
-    if trial.nodes > 1:
-        settings |= {
-            "inner_steps": trial.inner_steps,
-            "delay": trial.delay,
-            "outer": [run.outer.lr, run.outer.momentum],
-        }
+    settings |= {"inner_steps": trial.inner_steps, "delay": trial.delay, "outer": [run.outer.lr, run.outer.momentum]}
     return settings
 
 
@@ -114,31 +99,8 @@ def train(settings: Row) -> float:
     evaluator = _evaluator(model.model_copy(update={"seed": 0}))
     text = evaluator.corpus.train
     sequences = Units(len(text), CONTEXT, model.seed).batch(text, np.arange(steps * nodes * inner.batch))
-    weights = spec_of(model).initial()
-    replicas = Replicas(model, inner, weights, nodes, is_compiled=steps >= COMPILED_FROM)
-    momentum = np.zeros_like(weights)
-
-    def commit(frozen: np.ndarray) -> None:
-        outer_step(weights, momentum, weights - frozen.mean(axis=0), *settings["outer"])
-        replicas.move(weights - frozen)  # Steps since the snapshot are carried over, as with round.merge = "carry".
-
-    frozen = None
-    for step, tokens in enumerate(sequences.reshape(steps, nodes, inner.batch, -1), 1):
-        replicas.step(tokens, (step - 1) / steps)
-        if nodes == 1 or step == steps:
-            continue
-        into_round = step % settings["inner_steps"]
-        if into_round == 0:
-            frozen = replicas.weights()
-        if frozen is not None and into_round == settings["delay"]:
-            commit(frozen)
-            frozen = None
-    if nodes == 1:
-        return evaluator.loss(replicas.weights()[0])
-    if frozen is not None:
-        commit(frozen)
-    commit(replicas.weights())
-    return evaluator.loss(weights)
+    rounds = Rounds(settings["inner_steps"], *settings["outer"], delay=settings["delay"])
+    return evaluator.loss(train_replicas(model, inner, sequences.reshape(steps, nodes, inner.batch, -1), rounds))
 
 
 class Study:
@@ -197,29 +159,5 @@ class Study:
         planned = Trial(planned=2, nodes=2, batch=12)
         yield self._against("six nodes instead of two", replace(planned, nodes=6), planned)
 
-    def cost8(self) -> Iterator[str]:
-        """State the cost in tokens of eight nodes."""
-        yield from self._cost(Trial())
 
-    def cost32(self) -> Iterator[str]:
-        """The same for 32 nodes, which need a batch of at least one sequence each."""
-        yield from self._cost(Trial(planned=32, nodes=32, batch=32))
-
-    def _cost(self, swarm: Trial) -> Iterator[str]:
-        process = self._tuned(replace(swarm, nodes=1))
-        yield f"one process is best at {process.rate} times the rate and a momentum of {process.momentum}"
-        yield self._against(f"{swarm.nodes} nodes and that process", swarm, process)
-        # A shorter run has its own schedule, and the higher rates that a new run of that length gets.
-        budgets = [replace(process, share=share) for share in (1.0, 0.7, 0.45)]
-        curve = [(budget.tokens, fmean(self._losses(budget).values())) for budget in budgets]
-        cost = cost_on_curve(swarm.tokens, fmean(self._losses(swarm).values()), curve)
-        yield f"{swarm.nodes} nodes need {cost or 'an unknown multiple of'} its tokens"
-
-    def _tuned(self, process: Trial) -> Trial:
-        """Return the process with its best rate, and then its best momentum at that rate."""
-        loss = functools.partial(self._loss, seed=TUNING_SEED)
-        process = min((replace(process, rate=rate) for rate in RATES), key=loss)
-        return min((replace(process, momentum=momentum) for momentum in MOMENTA), key=loss)
-
-
-PARTS = ("rules", "late", "ablations", "crowd", "cost8", "cost32")
+PARTS = ("rules", "late", "ablations", "crowd")

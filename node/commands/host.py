@@ -91,7 +91,7 @@ def host(
         option(
             "--auto-tune/--no-auto-tune",
             "Let the server tune group size, batch, round length, codec, overlap and budget as nodes come and go.",
-            default="with --days or --until",
+            default="in pre-training, and with --days or --until",
         ),
     ] = None,
     **more: Any,
@@ -104,7 +104,8 @@ def host(
     nodes behind NAT with 20 Mbit/s of upload and 100 Mbit/s of download, and fine-tunes for 3 to 10 epochs.
 
     Started again with the same state folder, it resumes the run. It remembers the server's options, and those that you
-    give replace them. A run with --days or --until tunes itself to meet that deadline, which a restart can move.
+    give replace them. A pre-training run tunes itself. So does any run with --days or --until, to meet that
+    deadline, which a restart can move.
 
     Examples:
 

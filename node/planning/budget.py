@@ -19,7 +19,7 @@ from .prediction import Job, Prediction, predict
 from .saving import Saver
 from .search import choose, least_tokens
 from .units import count, duration
-from .waiting import with_waiting
+from .waiting import with_waiting, without_hurry
 
 SETTLED = 1.1
 """Settings that were chosen for a budget within this factor of the final one are kept."""
@@ -62,10 +62,10 @@ class Budgets:
         return max(self.most_epochs * self.epoch, self.one_step)
 
     def plan(self, tokens: float) -> Prediction:
-        """Return the plan for a budget. Fine-tuning that uses all its data waits for its rounds where that pays."""
-        if self.job.is_tuned and tokens >= self.epoch:
-            return self._waiting(tokens)
-        return self._fastest(tokens)
+        """Return the plan for a budget, whose nodes wait for the rounds where that pays."""
+        if not self.job.is_tuned:
+            return self.saver.save(without_hurry(self._searched(tokens), self.fixed), self.fixed)
+        return self._waiting(tokens) if tokens >= self.epoch else self._fastest(tokens)
 
     def check_epochs(self, epochs: float) -> None:
         """Raise :class:`UsageError` if so many passes over the data are too few for a plan."""

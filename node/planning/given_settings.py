@@ -212,16 +212,19 @@ def learning_rates(given: RunSettings, prediction: Prediction, *, is_on_examples
         rates[peak] = read_value(f"inner.{peak}", str(given.lr), {}, "--lr")
         if given.values.get(f"inner.{peak}", rates[peak]) != rates[peak]:
             raise UsageError(f"--lr and --set give inner.{peak} different values; leave out one of them")
+    steps = max(job.tokens / prediction.step_tokens, 1)
     scaled = scaling.inner_settings(
         job.shape,
         model,
         job.optimizer,
         tokens=job.tokens,
-        steps=max(job.tokens / prediction.step_tokens, 1),
+        steps=steps,
         peers=prediction.replicas,
         momentum=own.get("inner.momentum"),
         is_rehearsing=job.rehearsal.share > 0,
     )
+    if scaling.is_carried(model, prediction.settings.codec, own.get("outer.optimizer", "nesterov")):
+        scaled |= scaling.carried_rates(job.shape, job.optimizer, steps, own.get("inner.momentum"))
     chosen = INNER | scaling.inner_defaults(model) | scaled | rates
     return {key: chosen[key] for key in keys}
 

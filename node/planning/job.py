@@ -85,6 +85,8 @@ class Job:
     """Whether the run has an auditor. That is decided after its settings, and changes only the disk space."""
     checkpoint_every: int = CHECKPOINT_EVERY
     """The run's ``state.checkpoint_every``. Unless the user gives it, :mod:`.disk_wear` chooses it last."""
+    is_unhurried: bool = False
+    """Whether :mod:`.waiting` has found the run so short that its nodes may as well pause for the rounds."""
 
     @property
     def fill(self) -> float:

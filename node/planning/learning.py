@@ -24,6 +24,8 @@ LOSS_EXPONENT = 0.08
 """The highest :func:`loss_exponent`. The scaling law was not fitted to short runs, and overstates their gains."""
 DELAY_SEATS = 8
 """The nodes with which :data:`DELAY` was fitted. With more, a late average costs more, by the square root."""
+PATIENCE = 3600.0
+"""The seconds that are added to a run's time when it is weighed against the loss. Minutes so count for little."""
 SCALING_LAW = 1.8172, (482.01, 0.3478), (2085.43, 0.3658)
 """The loss of language itself, and the factors and exponents of parameters and tokens (arXiv:2404.10102)."""
 
@@ -87,7 +89,12 @@ def loss_at_date(
 
 def planned_loss(prediction: Prediction, parameters: float, subwords: float) -> float:
     """Return the :func:`expected_loss` of a planned run with these sizes, raised by what its settings cost."""
-    exponent = loss_exponent(parameters, subwords)
+    cost = planned_cost(prediction, loss_exponent(parameters, subwords))
+    return expected_loss(parameters, subwords) * math.exp(cost)
+
+
+def planned_cost(prediction: Prediction, exponent: float) -> float:
+    """Return the :func:`loss_cost` of a whole planned run, with that of too large a batch."""
     in_swarm = loss_at_date(
         seats=prediction.replicas,
         batch=prediction.step_tokens / prediction.replicas,
@@ -98,7 +105,7 @@ def planned_loss(prediction: Prediction, parameters: float, subwords: float) -> 
         exponent=exponent,
     )
     in_one_process = math.pow(prediction.job.tokens, -exponent)
-    return expected_loss(parameters, subwords) * in_swarm / in_one_process
+    return math.log(in_swarm / in_one_process)
 
 
 def loss_cost(prediction: Prediction, rounds: float, codec_rounds: float | None = None) -> float:
@@ -121,6 +128,11 @@ def _cost(seats: int, rounds: float, delay: float, codec: str, codec_rounds: flo
 def token_value(cost: float, exponent: float = LOSS_EXPONENT) -> float:
     """Return what a token teaches with this :func:`loss_cost`, relative to one without any."""
     return math.exp(-cost / exponent)
+
+
+def unhurried(seconds: float) -> float:
+    """Return the share of its speed that counts for a run of this length. That of a run of minutes hardly matters."""
+    return 1 / (1 + PATIENCE / seconds)
 
 
 def learning_speed(prediction: Prediction) -> float:

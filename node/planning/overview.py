@@ -17,6 +17,7 @@ from .prediction import Prediction
 from .search import TARGET
 from .traffic import LARGE
 from .units import LARGEST_BYTE_VOCABULARY, count, duration
+from .worth import Worth
 
 WIDTH = 100
 TITLE_WIDTH = 16
@@ -53,7 +54,10 @@ def plan_lines(plan: Plan) -> list[str]:
     if plan.waits or round(found.compute_share, 2) < 1:
         rows["compute used"] = f"{found.compute_share:.0%} reaches the model"
     if plan.waits:
-        rows["compute used"] += "; the data is the limit, so the nodes wait for each average"
+        reason = "the run is short either way" if found.job.is_unhurried else "the data is the limit"
+        rows["compute used"] += f"; {reason}, so the nodes wait for each average"
+    if worth := Worth.of(found):
+        rows["worth"] = worth.describe()
     if plan.run_traffic is not None:
         rows["node traffic"] = plan.run_traffic.describe_volunteer()
     if plan.traffic is not None:
@@ -78,6 +82,8 @@ def host_lines(plan: Plan, trial: Trial | None = None) -> list[str]:
     is_assumed = plan.options.machines is None and {"gpu", "tflops"}.isdisjoint(plan.options.machine)
     cards = _cards(plan.found) + (" (assumed)" if is_assumed else "")
     rows = {"plan": f"{_budget(plan)} on {cards}: {_time(plan)}"}
+    if worth := Worth.of(plan.found):
+        rows["worth"] = worth.describe()
     if plan.traffic is not None:
         rows["node traffic"] = plan.traffic.describe_both()
     return [*_table(rows), *_cautions(plan)]

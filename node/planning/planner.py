@@ -231,10 +231,10 @@ class Plan:
 
     @property
     def waits(self) -> bool:
-        """Whether the nodes pause for the rounds because the data is the limit (:mod:`.waiting`)."""
+        """Whether the nodes pause for the rounds on purpose, as :mod:`.waiting` decides."""
         job = self.found.job
         uses_all_data = job.is_tuned and self.epoch is not None and job.tokens >= self.epoch.tokens
-        return (uses_all_data or self.needs_more_data) and not self.found.settings.overlap
+        return (uses_all_data or self.needs_more_data or job.is_unhurried) and not self.found.settings.overlap
 
     @property
     def end_with_hours(self) -> float | None:

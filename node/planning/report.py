@@ -25,10 +25,12 @@ from .search import TARGET, bottleneck, curve, fits_in, utilisation_as_planned
 from .server import ServerPlan
 from .traffic import TrafficPlan
 from .units import count, duration
+from .worth import Worth
 
 REMEDY = "raise --tokens"
 """What mends a plan with :mod:`.flaws`, unless the caller knows better."""
 WAITING = "the data is the limit, so the nodes wait for each average instead of training through it"
+UNHURRIED = "the run is short either way, so the nodes wait for each average, which lowers the loss"
 BAR = 40
 """The width of a full bar in characters."""
 LEAST_DIFFERENCE = 0.005
@@ -56,13 +58,18 @@ def _useful(prediction: Prediction) -> int:
     return max(prediction.settings.max_group, prediction.replicas) * prediction.settings.stages
 
 
+def _describe_waiting(found: Prediction) -> str:
+    return UNHURRIED if found.job.is_unhurried else WAITING
+
+
 def to_json(found: Prediction, remedy: str = REMEDY, *, waits: bool = False) -> dict[str, Any]:
     """Return the report of ``atoll plan --json``. Sizes are in bytes, times in seconds and rates in bit/s."""
     job = found.job
     averaging = found.round
+    worth = Worth.of(found)
     limit, explanation = bottleneck(found) or (None, None)
     if waits and found.fits and limit not in (None, "pipeline", "spare nodes"):
-        explanation = WAITING
+        explanation = _describe_waiting(found)
     settings = asdict(found.settings)
     if not has_density(found.settings.codec):
         del settings["density"]
@@ -92,6 +99,7 @@ def to_json(found: Prediction, remedy: str = REMEDY, *, waits: bool = False) -> 
         "open_ports": _open_ports(job),
         "relay_rate": 8 * job.relay if averaging.is_relayed and math.isfinite(job.relay) else None,
         "compute_share": round(found.compute_share, 4),
+        "worth": worth and worth.to_json(),
         "useful_nodes": _useful(found),
         "helper_share": round(averaging.helped, 4),
         "stretch": round(found.stretch, 2),
@@ -276,7 +284,7 @@ def to_text(
         rows["audits"] = audits.describe()
     lines += ["", *(f"{name:<16}{text}" for name, text in rows.items()), ""]
     if waits:
-        lines.append(f"{WAITING.capitalize()}.")
+        lines.append(f"{_describe_waiting(found).capitalize()}.")
     else:
         lines += [*_chart(found), "", *bottleneck_lines(found)]
     if found.stretch * TARGET > 1:
@@ -344,23 +352,7 @@ def _rows(
     elif traffic is not None and not job.helper:
         rows["helper"] = "none; the nodes average among themselves"
 
-    rows["utilisation"] = f"{prediction.utilisation:.1%}"
-    if prediction.stretch * TARGET > 1:
-        planned = utilisation_as_planned(prediction)
-        rows["utilisation"] = f"{planned:.0%} with rounds of the planned length, and {rows['utilisation']} as they grow"
-    if repeated := max(kind.repeated for kind in prediction.needs):
-        rows["utilisation"] += f" ({repeated:.0%} of the computation repeats forward passes to save memory)"
-    if math.isfinite(job.mtbf):
-        rows["failures"] = f"each node fails every {duration(job.mtbf)} and is away for {duration(job.downtime)}"
-    else:
-        rows["failures"] = "none are assumed; see --mtbf"
-    if abs(prediction.goodput - prediction.utilisation) >= LEAST_DIFFERENCE:
-        rows["goodput"] = f"{prediction.goodput:.1%} of the nodes' time reaches the model"
-    if abs(prediction.compute_share - prediction.goodput) >= LEAST_DIFFERENCE:
-        rows["compute used"] = f"{prediction.compute_share:.1%} of all the nodes' compute reaches the model"
-    further = "stand by" if settings.nodes and settings.stages == 1 else "take turns, which raises the loss"
-    unit = " GPUs" if settings.stages > 1 else ""
-    rows["more nodes"] = f"help up to {_useful(prediction)}{unit}; further ones {further}"
+    rows |= _use_rows(prediction)
 
     if writes := disk_wear.describe(prediction):
         rows["disk writes"] = writes
@@ -388,6 +380,33 @@ def _rows(
         if job.shape.fill < 1:
             speed += " without padding"
         rows["time to finish"] = f"{duration(prediction.finish)} ({speed}; {rounds})"
+    return rows
+
+
+def _use_rows(prediction: Prediction) -> dict[str, str]:
+    """Return the rows of that table which say what becomes of the nodes' compute."""
+    job = prediction.job
+    settings = prediction.settings
+    rows = {"utilisation": f"{prediction.utilisation:.1%}"}
+    if prediction.stretch * TARGET > 1:
+        planned = utilisation_as_planned(prediction)
+        rows["utilisation"] = f"{planned:.0%} with rounds of the planned length, and {rows['utilisation']} as they grow"
+    if repeated := max(kind.repeated for kind in prediction.needs):
+        rows["utilisation"] += f" ({repeated:.0%} of the computation repeats forward passes to save memory)"
+    if math.isfinite(job.mtbf):
+        rows["failures"] = f"each node fails every {duration(job.mtbf)} and is away for {duration(job.downtime)}"
+    else:
+        rows["failures"] = "none are assumed; see --mtbf"
+    if abs(prediction.goodput - prediction.utilisation) >= LEAST_DIFFERENCE:
+        rows["goodput"] = f"{prediction.goodput:.1%} of the nodes' time reaches the model"
+    if abs(prediction.compute_share - prediction.goodput) >= LEAST_DIFFERENCE:
+        rows["compute used"] = f"{prediction.compute_share:.1%} of all the nodes' compute reaches the model"
+    if worth := Worth.of(prediction):
+        rows["worth"] = worth.describe()
+        rows["learning cost"] = worth.describe_cost()
+    further = "stand by" if settings.nodes and settings.stages == 1 else "take turns, which raises the loss"
+    unit = " GPUs" if settings.stages > 1 else ""
+    rows["more nodes"] = f"help up to {_useful(prediction)}{unit}; further ones {further}"
     return rows
 
 

@@ -216,7 +216,8 @@ def _candidates(job: Job, fixed: Mapping[str, Any], stages: int, formats: Sequen
         batch = min(max(batch, min(least, room)), scaling.MAX_BATCH)
     steps = job.tokens / (batch * job.shape.context * replicas)
     longest = max(int(min(MAX_INNER_STEPS, steps / scaling.FEW_ROUNDS)), 1)
-    shortest = max(min(scaling.inner_steps(steps), longest), fixed.get("overlap", 0) * fixed.get("fragments", 1))
+    usual = scaling.inner_steps(steps, scaling.usual_rounds(is_tuned=job.is_tuned))
+    shortest = max(min(usual, longest), fixed.get("overlap", 0) * fixed.get("fragments", 1))
     shortest = max(shortest, fixed.get("fragments", 0))
     lengths = [fixed.get("inner_steps", shortest)]
     while "inner_steps" not in fixed and lengths[-1] < longest:

@@ -1,4 +1,4 @@
-"""Spends time instead of quality where the data is the limit, and so a faster run would learn nothing more.
+"""Spends time instead of quality where the data is the limit, or where the run is short either way.
 
 :mod:`.search` keeps the devices busy, if need be with late averages, longer rounds and a coarser codec. Here the nodes
 pause for each round instead.
@@ -15,7 +15,7 @@ from atoll.node.organiser.drafts import scaling
 from atoll.protocol.codecs.sparse import KEPT
 
 from .formats import FINE
-from .learning import loss_cost
+from .learning import learning_speed, loss_cost, unhurried
 from .prediction import Prediction, predict
 from .search import MAX_INNER_STEPS
 
@@ -35,7 +35,7 @@ def with_waiting(fastest: Prediction, fixed: Mapping[str, Any], seconds: float |
         fixed: The fields of :class:`Settings` that the user has set.
         seconds: The time until the run's date, if it has one.
     """
-    if not fastest.fits or fixed.get("overlap") or fixed.get("fragments", 1) > 1:
+    if not _may_wait(fastest, fixed):
         return fastest
     allowed = seconds or max(SLOWDOWN * fastest.finish, fastest.finish + FREE_SECONDS)
     chosen = None
@@ -48,9 +48,37 @@ def with_waiting(fastest: Prediction, fixed: Mapping[str, Any], seconds: float |
     if chosen is None:
         return fastest
     is_free = fastest.job.is_tuned and chosen.finish <= fastest.finish + FREE_SECONDS
-    gain = loss_cost(fastest, fastest.actual_rounds) - loss_cost(chosen, chosen.actual_rounds)
     lacks_rounds = fastest.actual_rounds < scaling.FEW_ROUNDS
-    return chosen if is_free or lacks_rounds or gain >= LEAST_GAIN else fastest
+    return chosen if is_free or lacks_rounds or _gain(chosen, fastest) >= LEAST_GAIN else fastest
+
+
+def without_hurry(fastest: Prediction, fixed: Mapping[str, Any]) -> Prediction:
+    """Return a plan whose nodes wait for the rounds if the lower loss is worth the time, and otherwise ``fastest``.
+
+    A run of a minute may take ten for that, whereas a run of days must learn faster by it.
+    """
+    if not _may_wait(fastest, fixed):
+        return fastest
+    better = [
+        candidate
+        for candidate in _candidates(fastest, fixed)
+        if candidate.fits and math.isfinite(candidate.join) and _gain(candidate, fastest) >= LEAST_GAIN
+    ]
+    chosen = max([fastest, *better], key=_merit)
+    return fastest if chosen is fastest else predict(replace(chosen.job, is_unhurried=True), chosen.settings)
+
+
+def _may_wait(fastest: Prediction, fixed: Mapping[str, Any]) -> bool:
+    return fastest.fits and not fixed.get("overlap") and fixed.get("fragments", 1) == 1
+
+
+def _gain(waiting: Prediction, fastest: Prediction) -> float:
+    """Return the share by which waiting lowers the loss."""
+    return loss_cost(fastest, fastest.actual_rounds) - loss_cost(waiting, waiting.actual_rounds)
+
+
+def _merit(prediction: Prediction) -> float:
+    return learning_speed(prediction) * unhurried(prediction.finish)
 
 
 def _candidates(fastest: Prediction, fixed: Mapping[str, Any]) -> Iterator[Prediction]:
@@ -58,7 +86,8 @@ def _candidates(fastest: Prediction, fixed: Mapping[str, Any]) -> Iterator[Predi
     job = fastest.job
     steps = job.tokens / fastest.step_tokens
     longest = min(scaling.longest_round(steps, is_tuned=job.is_tuned), MAX_INNER_STEPS)
-    lengths = [fixed.get("inner_steps", min(scaling.inner_steps(steps), longest))]
+    usual = scaling.inner_steps(steps, scaling.usual_rounds(is_tuned=job.is_tuned))
+    lengths = [fixed.get("inner_steps", min(usual, longest))]
     while "inner_steps" not in fixed and lengths[-1] < longest:
         lengths.append(min(2 * lengths[-1], longest))
     plain = replace(fastest.settings, overlap=0, fragments=1)

@@ -135,6 +135,8 @@ TINY = {
         "--preset demo --set model.layers=1 --tokens 200000 --rates 1 --momenta 0.85",
         "bench.PRESENT = 3, 4; sys.argv += ['--plot', MODEL + '.png']",
     ),
+    "worth real": ("--nodes 2 --small --tokens 50000 --text log", "from bench.worth import command as bench"),
+    "worth replicas": ("--nodes 4 --small --tokens 50000 --text log", "from bench.worth import command as bench"),
     "web": ("--peers 3 --commits 20", "bench.measure = lambda *given, measure=bench.measure: measure(*given[:4], 1)"),
 }  # fmt: skip
 """For each benchmark, the options that make it tiny, and code that shrinks what has no option."""

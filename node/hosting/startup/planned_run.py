@@ -193,7 +193,7 @@ def _permit(host: Host, options: PlanOptions, draft: Manifest) -> Callable[[Mani
     if is_wanted and obstacle:
         raise auto_tuning.refusal(obstacle)
     if is_wanted is None:
-        is_wanted = options.deadline is not None
+        is_wanted = options.deadline is not None or not options.is_tuned
     if obstacle or not is_wanted:
         return lambda manifest: manifest
     return partial(

@@ -5,6 +5,7 @@
 - The round: :func:`inner_steps` and :func:`longest_round`.
 - The rates, the schedule and the weight decay: :func:`inner_settings`.
 - The outer step: :func:`outer_settings`.
+- What pre-training changes in both, so that the outer momentum can do its work: :func:`carried_settings`.
 - The group: :func:`swarm_settings`, :func:`seats` and :func:`most_trainers`.
 
 :func:`recipe` combines them for a draft. The planner calls the same functions, and adds only what depends on
@@ -21,6 +22,7 @@ from atoll.node.models.config import AnyModelConfig, HFModelConfig, ModelConfig,
 from atoll.node.models.module_config import ModuleConfig, is_module
 from atoll.node.models.presets import INNER
 from atoll.node.sizing.shape import ModelShape
+from atoll.protocol.codecs import get_codec
 from atoll.protocol.codecs.sparse import KEPT
 from atoll.protocol.rules.inner_optimizers import ADAMW, MUON, inner_optimizer
 from atoll.protocol.rules.manifest import Manifest, Scalar
@@ -41,9 +43,9 @@ MIN_STEPS = 200
 """A budget is never cut into fewer steps than this just to save optimizer time."""
 USEFUL_STEPS = 4000
 """The Step Law was fitted to billions of tokens. With millions, smaller batches that give this many steps do better."""
-ROUNDS = 200
+ROUNDS, PRETRAINING_ROUNDS = 200, 400
 MIN_INNER_STEPS, MAX_INNER_STEPS = 10, 100
-"""The inner steps are chosen to give :data:`ROUNDS` rounds, within these limits."""
+"""The inner steps are chosen to give those rounds, within these limits. Fewer than ten have gained nothing."""
 ADAMW_PER_MUON = 0.5
 """The highest rate of the embeddings, norms and head relative to Muon's."""
 SEQUENCES_PER_STAGE = 4
@@ -75,9 +77,22 @@ SPARSE_OUTER = {"lr": 1.0, "momentum": 0.0}
 DECAY_BY_DATE = "wsd"
 """The budget of a run with a deadline changes with its nodes, which a constant rate survives until its final decay."""
 LONG_STEPS = 10_000
-"""Pre-training gets weight decay from this many steps on. A toy lost 1 % by it in 3,600, and nothing in 12,000."""
+"""Pre-training that is not :func:`is_carried` gets weight decay from this many steps on."""
 MAX_WEIGHT_DECAY = 0.1
 """The usual value with AdamW, as in OpenDiLoCo and SmolLM3."""
+
+LONE_MOMENTUM, MAX_MOMENTUM, CARRIED_PEERS = 0.6, 0.9, 16
+"""MuLoCo's outer momenta for one node and for sixteen (arXiv:2505.23725). Further peers do not raise it."""
+CARRIED_OUTER_RATE = 1.0
+"""MuLoCo's outer rate for sixteen nodes. With it, what all peers have settled within a round is not overshot."""
+SWEPT_RATE, SWEPT_STEPS = 0.01, 3000
+"""Muon's best rate in the sweeps, and the steps with which it was found."""
+HEAD_WIDTH, MAX_HEAD_FACTOR = 256, 1.5
+"""At this width, the embeddings, norms and head have Muon's rate. A narrower model gets up to this multiple."""
+WARMUP_ROUNDS, MAX_ROUNDS_WARMUP = 40, 0.15
+"""The rounds of a warm-up under a high outer momentum, and the largest share of a run that they take."""
+FORGETTING = 4
+"""How often weight decay makes such a run forget its weights. It is that of modded-nanogpt, and MuLoCo has up to 2."""
 
 TUNING_EPOCHS = 3.0
 """The length of a fine-tuning run that is given none, as in transformers' Trainer."""
@@ -210,9 +225,14 @@ def longest_round(steps: float, *, is_tuned: bool) -> int:
     return max(int(steps / fewest_rounds), 1)
 
 
-def inner_steps(steps: float) -> int:
-    """Return the inner steps of a round if each peer takes ``steps`` steps in the run: 30 for 6,000."""
-    return min(max(round(steps / ROUNDS), MIN_INNER_STEPS), MAX_INNER_STEPS)
+def inner_steps(steps: float, rounds: int = ROUNDS) -> int:
+    """Return the inner steps of a round if each peer takes ``steps`` steps in the run: 30 for 6,000 in 200 rounds."""
+    return min(max(round(steps / rounds), MIN_INNER_STEPS), MAX_INNER_STEPS)
+
+
+def usual_rounds(*, is_tuned: bool) -> int:
+    """Return the rounds at which :func:`inner_steps` aims in a plan."""
+    return ROUNDS if is_tuned else PRETRAINING_ROUNDS
 
 
 # --- The inner optimizer
@@ -337,19 +357,22 @@ def muon_settings(rate: float, steps: float, peers: int, momentum: float = MUON_
         peers: The number of peers.
         momentum: Muon's momentum.
     """
-    # Updates have a fixed size and keep their direction for 1 / (1 − momentum) steps. With a third of that memory,
-    # the weights need √3 times the rate to wander as far. Nothing beyond the two momenta has been tried.
-    tried_momentum = min(max(momentum, MUON_MOMENTUM), USUAL_MOMENTUM)
-    memory = 1 / (1 - tried_momentum)
-    usual_memory = 1 / (1 - USUAL_MOMENTUM)
     # A peer sees 1/peers of the batch, so it needs that many times the steps to average over as many tokens.
     beta2 = min(WHOLE_BATCH_BETA2 ** (1 / peers), MAX_BETA2)
     return {
-        "lr": _rounded(rate * math.sqrt(usual_memory / memory)),
+        "lr": _rounded(rate * _rate_factor(momentum)),
         "momentum": momentum,
         "beta2": _rounded(beta2),
         "warmup": _warmup(MUON_WARMUP_STEPS, steps),
     }
+
+
+def _rate_factor(momentum: float) -> float:
+    """Return Muon's rate for a momentum, as a multiple of that for :data:`USUAL_MOMENTUM`."""
+    # Updates have a fixed size and keep their direction for 1 / (1 − momentum) steps. With a third of that memory,
+    # the weights need √3 times the rate to wander as far. Nothing beyond the two momenta has been tried.
+    tried_momentum = min(max(momentum, MUON_MOMENTUM), USUAL_MOMENTUM)
+    return math.sqrt((1 - tried_momentum) / (1 - USUAL_MOMENTUM))
 
 
 def _warmup(warmup_steps: int, steps: float) -> float:
@@ -469,6 +492,70 @@ def sparse_outer_rate(peers: int) -> float:
     return round(min(max(rate, 1.0), 2.0), 1)
 
 
+# --- Pre-training, in which the outer momentum carries the work
+
+
+def is_carried(model: AnyModelConfig, codec: str, outer_optimizer: str = "nesterov") -> bool:
+    """Return whether a run gets :func:`carried_settings`. They were swept for pre-training with whole averages."""
+    kind = get_codec(codec)
+    return is_pretraining(model) and outer_optimizer == "nesterov" and not (kind.is_sparse or kind.has_factors)
+
+
+def carried_settings(
+    shape: ModelShape, optimizer: str, *, steps: float, round_steps: int, peers: int, own: Mapping[str, float]
+) -> dict[str, dict[str, Scalar]]:
+    """Return the fields of ``[inner]`` and ``[outer]`` that replace the usual ones if a run :func:`is_carried`.
+
+    Each peer normalises its own noisy gradient, so their mean is a shorter step than one process would take. A high
+    outer momentum restores that length, and averages the noise of several rounds. The inner settings make room for it.
+
+    Args:
+        shape: The model.
+        optimizer: The inner optimizer.
+        steps: The steps that each peer takes.
+        round_steps: The inner steps of a round.
+        peers: The number of peers.
+        own: The values that stay, by key. AdamW needs its ``inner.adamw_lr`` among them.
+    """
+    # In the shortest rounds, Muon's own momentum outlasts a round, and a higher outer one on top of it diverges.
+    rounds = steps / round_steps if round_steps >= MIN_INNER_STEPS else 1
+    momentum = own.get("outer.momentum", outer_momentum(peers, rounds))
+    inner = carried_rates(shape, optimizer, steps, own.get("inner.momentum"))
+
+    # The momentum would carry the first, quick descent far beyond its end.
+    warmup_share = min(WARMUP_ROUNDS * round_steps / steps, MAX_ROUNDS_WARMUP)
+    inner["warmup"] = max(warmup_share, _warmup(MUON_WARMUP_STEPS, steps))
+
+    # A step shrinks the weights by the share rate × decay, which the outer step carries like any steady direction.
+    outer_gain = own.get("outer.lr", CARRIED_OUTER_RATE) / (1 - momentum)
+    rate_key = inner_optimizer(optimizer).rate
+    peak_rate = own.get(f"inner.{rate_key}") or inner[rate_key]
+    inner["weight_decay"] = min(FORGETTING / (peak_rate * steps * outer_gain), MAX_WEIGHT_DECAY)
+    return {
+        "inner": {key: _rounded(value) for key, value in inner.items()},
+        "outer": {"lr": CARRIED_OUTER_RATE, "momentum": momentum},
+    }
+
+
+def carried_rates(shape: ModelShape, optimizer: str, steps: float, momentum: float | None = None) -> dict[str, float]:
+    """Return the peak rates among :func:`carried_settings`. Only Muon has others, for which ``momentum`` is its own."""
+    if optimizer != MUON.name:
+        return {}
+    # Weight decay keeps the weights from outgrowing their steps, so the rate falls more slowly than without it.
+    rate = min(SWEPT_RATE * math.pow(SWEPT_STEPS / steps, 0.25), INNER["lr"])
+    for_momentum = 1.0 if momentum is None else _rate_factor(momentum) / _rate_factor(MUON_MOMENTUM)
+    # MuLoCo gives both optimizers one rate, and nanochat lowers AdamW's with the square root of the width.
+    for_head = min(math.sqrt(HEAD_WIDTH / shape.width), MAX_HEAD_FACTOR)
+    return {"lr": _rounded(rate * for_momentum), "adamw_lr": _rounded(rate * for_head)}
+
+
+def outer_momentum(peers: int, rounds: float) -> float:
+    """Return the outer momentum of pre-training: 0.75 for 4 peers and 0.8 for 8, or 0.85 for 8 in 1,000 rounds."""
+    further_rounds = max(rounds / PRETRAINING_ROUNDS, 1)
+    remembered_rounds = math.cbrt(min(peers, CARRIED_PEERS) * further_rounds) / (1 - LONE_MOMENTUM)
+    return round(min(1 - 1 / remembered_rounds, MAX_MOMENTUM), 2)
+
+
 # --- All of it, for a draft
 
 
@@ -516,10 +603,11 @@ def recipe(shape: ModelShape, given: Given, tokens: int | None, peers: int) -> d
 
     # These settings are only valid for some lengths of a round, so that length must stay what their author assumed.
     has_own_overlap = given.has("round.overlap") and rules.overlap > 0
+    has_carried_recipe = is_carried(model, given.codec.name, given.outer.optimizer)
     steps_per_round = rules.inner_steps
     if not (given.has("round.inner_steps", "round.fragments") or rules.every or has_own_overlap):
         budget_steps = budget / step_tokens
-        steps_per_round = inner_steps(budget_steps)
+        steps_per_round = inner_steps(budget_steps, PRETRAINING_ROUNDS if has_carried_recipe else ROUNDS)
         if not is_pretraining(model):
             steps_per_round = min(steps_per_round, longest_round(budget_steps, is_tuned=True))
     steps = max(tokens / step_tokens, 1) if tokens else given.budget.rounds * steps_per_round
@@ -535,11 +623,28 @@ def recipe(shape: ModelShape, given: Given, tokens: int | None, peers: int) -> d
         momentum=inner.momentum if given.has("inner.momentum") else None,
         is_rehearsing=given.data.rehearsal is not None,
     )
-    return {
-        "inner": {"batch": batch, **schedule},
-        "round": {"inner_steps": steps_per_round},
-        "outer": outer_settings(given, steps, peers),
+    outer = outer_settings(given, steps, peers)
+    if has_carried_recipe:
+        usual = {} if inner.optimizer == MUON.name else {"inner.adamw_lr": float(schedule["adamw_lr"])}
+        own = usual | _own_values(given)
+        carried = carried_settings(
+            shape, inner.optimizer, steps=steps, round_steps=steps_per_round, peers=peers, own=own
+        )
+        schedule |= carried["inner"]
+        outer = carried["outer"]
+    return {"inner": {"batch": batch, **schedule}, "round": {"inner_steps": steps_per_round}, "outer": outer}
+
+
+def _own_values(given: Given) -> dict[str, float]:
+    """Return those of the rates and momenta that the author has set, by key."""
+    values = {
+        "inner.lr": given.inner.lr,
+        "inner.adamw_lr": given.inner.adamw_lr,
+        "inner.momentum": given.inner.momentum,
+        "outer.lr": given.outer.lr,
+        "outer.momentum": given.outer.momentum,
     }
+    return {key: value for key, value in values.items() if given.has(key)}
 
 
 def scaled_settings(

@@ -118,7 +118,8 @@ def _lengths(manifest: Manifest, nodes: int, steps: float) -> list[int]:
     rules = manifest.round
     if nodes:  # A larger batch of all nodes trains the same tokens in fewer steps.
         steps *= rules.nodes / nodes
-    shortest = max(scaling.inner_steps(steps), rules.fragments)
+    rounds = scaling.usual_rounds(is_tuned=not scaling.is_pretraining(manifest.model))
+    shortest = max(scaling.inner_steps(steps, rounds), rules.fragments)
     lengths = {round(rules.inner_steps * factor) for factor in LENGTHS}
     return sorted({rules.inner_steps, *(length for length in lengths if shortest <= length <= MAX_INNER_STEPS)})
 

@@ -136,6 +136,10 @@ class Forecaster:
         """Return the value of further tokens at the end of the run, if it still trains so many."""
         return loss_exponent(self.manifest.state.parameters, self.tokens_done + tokens_left)
 
+    def seconds_in_all(self, forecast: Forecast) -> float:
+        """Return the time of the whole run, if it had always had the settings of a forecast."""
+        return forecast.seconds_left * self._run_length()
+
     def _run_length(self) -> float:
         """Return the tokens of the whole run as a multiple of those that are left."""
         return 1 + self.tokens_done / (self.survey.use.merged_speed * self._seconds_left())

@@ -18,7 +18,7 @@ from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.rules.manifest import Manifest
 
-from ..learning import token_value
+from ..learning import token_value, unhurried
 from ..search import MIN_ROUNDS
 from ..traffic_budget import TrafficBudget
 from .choices import Choice, choices
@@ -157,7 +157,11 @@ def tune(
 
     # A choice that ends late would owe its gain to time that the run lacks. Only a traffic budget may force one.
     timely = [forecast for forecast in ranking.forecasts if ending is None or not ending.overruns(forecast)]
-    worthwhile = [forecast for forecast in timely if ranking.gain(forecast) >= least_gain(forecast)]
+    worthwhile = [
+        forecast
+        for forecast in timely
+        if ranking.gain(forecast) >= least_gain(forecast) and not ranking.is_hasty(forecast)
+    ]
     steady = [
         forecast
         for forecast in worthwhile
@@ -276,6 +280,16 @@ class _Ranking:
         # A change loses the round in flight.
         return self.unchanged.seconds_left / (seconds + self.forecaster.round_seconds) - 1
 
+    def is_hasty(self, forecast: Forecast) -> bool:
+        """Return whether a choice gives up loss to save minutes, which a plan has spent on purpose."""
+        if self.ending is not None or not _is_waiting(self.forecaster.manifest):
+            return False
+
+        def merit(of: Forecast) -> float:
+            return of.learning_speed * unhurried(self.forecaster.seconds_in_all(of))
+
+        return forecast.loss_cost > self.unchanged.loss_cost and merit(forecast) < (1 + WORTH) * merit(self.unchanged)
+
     def best_of(self, forecasts: Iterable[Forecast]) -> Forecast:
         """Return the valid one with the most gain for the fewest changed settings, or else :attr:`unchanged`."""
 
@@ -288,6 +302,11 @@ class _Ranking:
     def first_valid(self, ranked: Iterable[Forecast]) -> Forecast:
         manifest = self.forecaster.manifest
         return next((each for each in ranked if _is_valid(each.choice, manifest, self._kept)), self.unchanged)
+
+
+def _is_waiting(manifest: Manifest) -> bool:
+    """Return whether the nodes of a pre-training run pause for the rounds, although they could train through."""
+    return manifest.is_elastic and not manifest.round.overlap and is_pretraining(manifest.model)
 
 
 def _fullness(forecast: Forecast) -> tuple[float, float]:

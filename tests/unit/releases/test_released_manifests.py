@@ -2,6 +2,8 @@
 
 import pytest
 
+from atoll.node.organiser.drafts import scaling
+
 from ...releases.manifest_grid import CASES, fields_of, recorded, write_inputs
 
 
@@ -36,5 +38,7 @@ def inputs(tmp_path_factory):
 )
 def test_a_case_gives_the_manifest_of_the_release(version, group, case, inputs, monkeypatch):
     monkeypatch.setenv("ATOLL_CACHE", str(inputs(group) / "cache"))
+    # No option asks for the rates that pre-training had. They are still those of a run with the sparse codec.
+    monkeypatch.setattr(scaling, "is_carried", lambda *_: False)
     monkeypatch.chdir(inputs(group))
     assert fields_of(case) == recorded(version, group)[case]
