@@ -1,8 +1,8 @@
 """What a run's settings cost in learning, so that a gain in speed can be weighed against it.
 
-The cost of more nodes is fitted to MuLoCo's published losses (arXiv:2505.23725) and to the small trials in
-docs/dev/compare.md together, and the value of more tokens comes from a scaling law. Late averages and codecs have
-only the small trials. docs/reference/planner.md compares the rules with the figures.
+The cost of more nodes is fitted to MuLoCo's published losses (arXiv:2505.23725) and to trials of small models
+together, and the value of more tokens comes from a scaling law. Late averages and codecs have only the trials.
+docs/reference/planner.md compares the rules with the figures.
 """
 
 from __future__ import annotations
@@ -16,10 +16,17 @@ from .prediction import Prediction
 
 CROWD = 0.003
 """The share by which the loss rises when e times as many nodes train on the same tokens, however often they average."""
-AVERAGING = 0.125
-"""What rare averages add to :data:`CROWD`, times the square root of the rounds: 1.25 % with 100 rounds."""
-DELAY = 0.35
-"""The share by which averages that arrive a whole round late raise the loss, times the square root of the rounds."""
+AVERAGING = 0.1
+"""What rare averages add to :data:`CROWD`, times the square root of the rounds: 1 % with 100 rounds."""
+FITTED_SIZE, SIZE_EXPONENT = 1e8, 0.05
+"""Those two hold for so many parameters, and fall with this power of the model's size."""
+FITTED_SIZES = 1e5, 3e9
+"""The fewest and the most parameters of the runs to which that is fitted."""
+DELAY, DELAY_EXPONENT = 0.65, 1.5
+"""The share by which averages that arrive a whole round late raise the loss, times the square root of the rounds.
+
+A part of a round costs this power of that, so half a round costs about a third.
+"""
 LOSS_EXPONENT = 0.08
 """The highest :func:`loss_exponent`. The scaling law was not fitted to short runs, and overstates their gains."""
 DELAY_SEATS = 8
@@ -57,6 +64,7 @@ def loss_at_date(
     codec: str = "int8",
     has_batch_limit: bool = True,
     exponent: float = LOSS_EXPONENT,
+    parameters: float = FITTED_SIZE,
 ) -> float:
     """Return the loss that a run reaches by its date, in a unit in which only ratios for the same model mean anything.
 
@@ -77,14 +85,15 @@ def loss_at_date(
         codec: The name of the codec, including its density.
         has_batch_limit: Whether the rule for the largest batch holds, which was fitted to pre-training at scale.
         exponent: The :func:`loss_exponent` of the run, which must be the same on both sides of a ratio.
+        parameters: The size of the model.
     """
     tokens = seats * batch * steps
     rounds = steps / inner_steps
-    lateness = delay * math.sqrt(max(seats / DELAY_SEATS, 1))
+    lateness = math.pow(delay, DELAY_EXPONENT) * math.sqrt(max(seats / DELAY_SEATS, 1))
     # Beyond the largest batch that a plan accepts, further tokens in a step are taken to add only their square root.
     excess = max(seats * batch / (LARGE_BATCH * suited_batch(max(round(tokens), 1))), 1)
     useful_tokens = tokens / math.sqrt(excess) if has_batch_limit else tokens
-    return math.pow(useful_tokens, -exponent) * math.exp(_cost(seats, rounds, lateness, codec, rounds))
+    return math.pow(useful_tokens, -exponent) * math.exp(_cost(seats, parameters, rounds, lateness, codec, rounds))
 
 
 def planned_loss(prediction: Prediction, parameters: float, subwords: float) -> float:
@@ -103,6 +112,7 @@ def planned_cost(prediction: Prediction, exponent: float) -> float:
         delay=prediction.delay,
         codec=prediction.settings.format,
         exponent=exponent,
+        parameters=prediction.job.shape.trained,
     )
     in_one_process = math.pow(prediction.job.tokens, -exponent)
     return math.log(in_swarm / in_one_process)
@@ -116,13 +126,18 @@ def loss_cost(prediction: Prediction, rounds: float, codec_rounds: float | None 
         rounds: The rounds of the whole run, if all were as long as the predicted ones.
         codec_rounds: The rounds in which the codec is used, if those are fewer.
     """
-    return _cost(prediction.replicas, rounds, prediction.delay, prediction.settings.format, codec_rounds or rounds)
+    lateness = math.pow(prediction.delay, DELAY_EXPONENT)
+    size = prediction.job.shape.trained
+    return _cost(prediction.replicas, size, rounds, lateness, prediction.settings.format, codec_rounds or rounds)
 
 
-def _cost(seats: int, rounds: float, delay: float, codec: str, codec_rounds: float) -> float:
-    timing = (AVERAGING * math.log(seats) + DELAY * delay) / math.sqrt(max(rounds, 1))
+def _cost(seats: int, parameters: float, rounds: float, lateness: float, codec: str, codec_rounds: float) -> float:
+    smallest, largest = FITTED_SIZES
+    for_size = math.pow(FITTED_SIZE / min(max(parameters, smallest), largest), SIZE_EXPONENT)
+    for_rounds = 1 / math.sqrt(max(rounds, 1))
+    crowd = (CROWD + AVERAGING * for_rounds) * math.log(seats) * for_size
     compression = get_codec(codec).loss_cost / math.sqrt(max(codec_rounds, 1))
-    return timing + compression + CROWD * math.log(seats)
+    return crowd + DELAY * lateness * for_rounds + compression
 
 
 def token_value(cost: float, exponent: float = LOSS_EXPONENT) -> float:

@@ -81,8 +81,10 @@ LONG_STEPS = 10_000
 MAX_WEIGHT_DECAY = 0.1
 """The usual value with AdamW, as in OpenDiLoCo and SmolLM3."""
 
-LONE_MOMENTUM, MAX_MOMENTUM, CARRIED_PEERS = 0.6, 0.9, 16
-"""MuLoCo's outer momenta for one node and for sixteen (arXiv:2505.23725). Further peers do not raise it."""
+LONE_MOMENTUM, CARRIED_PEERS = 0.6, 16
+"""MuLoCo's outer momentum for one node, and the most peers with which it has tuned one (arXiv:2505.23725)."""
+MAX_MOMENTUM = 0.85
+"""A higher outer momentum gains little while averages are quick, and costs several times that once they are late."""
 CARRIED_OUTER_RATE = 1.0
 """MuLoCo's outer rate for sixteen nodes. With it, what all peers have settled within a round is not overshot."""
 SWEPT_RATE, SWEPT_STEPS = 0.01, 3000

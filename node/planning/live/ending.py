@@ -159,5 +159,6 @@ class Ending:
             # See :func:`..flaws.largest_step`.
             has_batch_limit=is_pretraining(self.forecaster.manifest.model) and prediction.job.shape.trained > SMALL,
             exponent=self._loss_exponent,
+            parameters=prediction.job.shape.trained,
         )
         return math.log(loss) + self._loss_exponent * math.log(tokens)
