@@ -19,8 +19,8 @@ KEPT = 64
 DENSITY_PROTOCOL = 4
 """The protocol version that introduced the other densities."""
 NEW_DENSITY = 256
-"""The density of new runs. Lower ones cost more loss (docs/dev/compare.md)."""
-LOSS_COSTS = {64: 2.0, 128: 1.4, 256: 0.9}
+"""The density of new runs. Lower ones cost more loss (docs/reference/planner.md)."""
+LOSS_COSTS = {64: 1.2, 128: 0.6, 256: 0.3}
 """The :attr:`~.base.Codec.loss_cost` of each density."""
 MAGNITUDE_LIMIT = 0xBF0
 """The exponent and top four mantissa bits of ``MAX_MAGNITUDE``. Infinities and NaN exceed it."""

@@ -52,7 +52,7 @@ def plan_and_sign(host: Host, *, is_trial: bool = False) -> bool:
         if draft is None:
             return False
         _tell(host, draft.notes)
-        _sign(host, plan, draft)
+        _sign(host, plan, draft, is_trial)
     if plan.run_traffic is not None:
         store_planned_traffic(host.folder.path, plan.run_traffic.describe_volunteer())
         host.settings.traffic = plan.run_traffic.describe()
@@ -165,10 +165,10 @@ def _keep_plan(host: Host, options: PlanOptions, plan: Plan) -> None:
     host.folder.save(host.settings)  # Without a run id, it marks the manifest as unfinished.
 
 
-def _sign(host: Host, plan: Plan, draft: Draft) -> None:
+def _sign(host: Host, plan: Plan, draft: Draft, is_trial: bool) -> None:
     options = plan.options
     file = host.folder.manifest
-    permit = _permit(host, options, draft.manifest)
+    permit = _permit(host, plan, draft.manifest, is_trial)
 
     def amend(manifest: Manifest) -> Manifest:
         if plan.audits is not None and plan.audits.auditor == "observer":
@@ -185,9 +185,13 @@ def _sign(host: Host, plan: Plan, draft: Draft) -> None:
     _tell(host, Notes(new_lines, new_warnings, cautions=[line for line in new_lines if line in notes.cautions]))
 
 
-def _permit(host: Host, options: PlanOptions, draft: Manifest) -> Callable[[Manifest], Manifest]:
+def _permit(host: Host, plan: Plan, draft: Manifest, is_trial: bool) -> Callable[[Manifest], Manifest]:
     """Return what gives a new run's manifest the permission to be tuned, if it is to have one."""
+    options = plan.options
     given = options.given.values
+    if is_trial and plan.found.job.is_unhurried:
+        # Nodes that share a machine use each other's pauses. A tuning would give up loss for time that is not lost.
+        given = {"round.overlap": draft.round.overlap, "round.inner_steps": draft.round.inner_steps, **given}
     obstacle = auto_tuning.obstacle_of(draft, given.get("protocol", NEWEST_PROTOCOL))
     is_wanted = host.options.auto_tune
     if is_wanted and obstacle:

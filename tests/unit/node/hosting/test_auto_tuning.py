@@ -85,14 +85,26 @@ def test_the_date_moves_only_with_other_words_and_a_date_beyond_the_permission_i
 @pytest.mark.parametrize(
     ("words", "kept"),
     [
-        (["--tokens", "5M"], None),
+        ([], ()),
+        (["--tokens", "5M"], ("budget.rounds",)),
+        (["--tokens", "5M", "--no-auto-tune"], None),
+        (["--tokens", "5M", "--set", "round.by=steps"], None),
         (["--days", "2", "--no-auto-tune"], None),
-        (["--tokens", "5M", "--auto-tune"], ("budget.rounds",)),
     ],
 )
-def test_other_runs_get_the_permission_only_on_request(host, words, kept):
+def test_pre_training_tunes_itself_unless_that_is_turned_off_or_impossible(host, words, kept):
     assert host(*PRIVATE, *words).code == 0
     assert (permission().keep if permission().server else None) == kept
+
+
+@pytest.mark.slow
+def test_fine_tuning_without_a_date_gets_the_permission_only_on_request(host):
+    tiny_models.write_model(Path("model"))
+    words = ["--model", "model", "--lora", "2", "--context", "16", "--gpu", "cpu", "--skip-check"]
+    words += ["--data", "private", "--tokens", "50k"]
+    assert "tunes the run by itself" not in host(*words).out
+    assert not permission().server
+    assert "tunes the run by itself" in host(*words, "--auto-tune", state="other").out
 
 
 @pytest.mark.slow_after(3)

@@ -1,4 +1,4 @@
-"""The planner's model of the loss stays within two points of published figures, and of the small trials."""
+"""The planner's model of the loss stays near published figures, and the trials of small models."""
 
 import math
 
@@ -15,9 +15,10 @@ from .surveys import SPEED, Home, planned, survey_of
 TWO_POINTS = 0.02
 
 
-def loss(nodes, rounds):
+def loss(nodes, rounds, **more):
     """Return the loss for a fixed number of tokens."""
-    return loss_at_date(seats=nodes, batch=1e6 / nodes, steps=1e4, inner_steps=1e4 / rounds, has_batch_limit=False)
+    sizes = {"seats": nodes, "batch": 1e6 / nodes, "steps": 1e4, "inner_steps": 1e4 / rounds}
+    return loss_at_date(**sizes, has_batch_limit=False, **more)
 
 
 @pytest.mark.parametrize(
@@ -27,7 +28,8 @@ def loss(nodes, rounds):
 def test_sixteen_nodes_cost_what_muloco_measured(parameters, batch, alone, sixteen):
     """arXiv:2505.23725 has 20 tokens a parameter and 30 steps a round. The batches of 150M and 914M are assumed."""
     steps = 20 * parameters / batch
-    assert loss(16, steps / 30) / loss(1, steps) == pytest.approx(sixteen / alone, abs=TWO_POINTS)
+    cost = loss(16, steps / 30, parameters=parameters) / loss(1, steps) - 1
+    assert cost == pytest.approx(sixteen / alone - 1, rel=0.2)
 
 
 @pytest.mark.parametrize("rounds", [100, 300, 1000])
@@ -51,11 +53,24 @@ def test_further_tokens_gain_what_the_scaling_law_says(parameters, tokens, facto
 
 
 @pytest.mark.parametrize(
-    ("run", "reference", "measured"),
-    [((12, 50), (8, 50), 0.017), ((3, 50), (8, 50), -0.033), ((8, 33), (1, 33), 0.041), ((4, 10), (4, 98), 0.054)],
+    ("nodes", "rounds", "parameters", "measured"),
+    [
+        (8, 40, 139_000, 0.062),
+        (8, 100, 139_000, 0.037),
+        (8, 300, 139_000, 0.027),
+        (4, 300, 139_000, 0.016),
+        (8, 200, 919_000, 0.027),
+    ],
 )
-def test_the_small_trials_still_fit(run, reference, measured):
-    assert loss(*run) / loss(*reference) - 1 == pytest.approx(measured, abs=TWO_POINTS)
+def test_a_swarm_costs_what_the_trials_of_the_recipe_have_measured(nodes, rounds, parameters, measured):
+    assert loss(nodes, rounds, parameters=parameters) / loss(1, rounds) - 1 == pytest.approx(measured, rel=0.2)
+
+
+@pytest.mark.parametrize(
+    ("rounds", "delay", "measured"), [(100, 1, 0.054), (300, 1, 0.049), (100, 0.5, 0.018), (300, 0.5, 0.014)]
+)
+def test_late_averages_cost_what_those_trials_have_measured(rounds, delay, measured):
+    assert loss(8, rounds, delay=delay) / loss(8, rounds) - 1 == pytest.approx(measured, rel=1 / 3)
 
 
 def test_a_tuning_values_the_tokens_that_the_run_will_have_on_its_date():
