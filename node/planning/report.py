@@ -232,7 +232,7 @@ def warnings(found: Prediction, remedy: str = REMEDY) -> list[str]:
         notes.append(f"{flaw}, which lowers sample efficiency; {remedy}")
     if get_codec(found.settings.codec).is_sparse:
         notes.append(
-            "the sparse codec raised the loss by about 15 % in small trials with density 64, and by 3 to 8 % with 256; "
+            "the sparse codec raised the loss by 6 to 15 % in small trials with density 64, and by 1 to 8 % with 256; "
             "faster links or a larger traffic budget avoid it"
         )
     if behind := _behind(found):

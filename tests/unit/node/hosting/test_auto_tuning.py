@@ -98,6 +98,13 @@ def test_pre_training_tunes_itself_unless_that_is_turned_off_or_impossible(host,
 
 
 @pytest.mark.slow
+def test_a_short_trial_on_one_machine_keeps_its_rounds(host):
+    short = ["--preset", "tiny", "--data", "private", "--skip-check", "--tokens", "17M", "--nodes", "8"]
+    assert host(*short, "--public-name", "127.0.0.1").code == 0
+    assert set(permission().keep) == {"round.inner_steps", "round.overlap", "budget.rounds"}
+
+
+@pytest.mark.slow
 def test_fine_tuning_without_a_date_gets_the_permission_only_on_request(host):
     tiny_models.write_model(Path("model"))
     words = ["--model", "model", "--lora", "2", "--context", "16", "--gpu", "cpu", "--skip-check"]

@@ -89,7 +89,7 @@ def test_a_wrong_budget_is_refused(size):
 
 
 def test_a_small_run_gives_up_nothing():
-    small = plan("10m", 4, days=None, tokens=10**9, open_ports=True)
+    small = plan("10m", 4, days=None, tokens=10**9, open_ports=True, inner_steps=62)
     assert (small.found.settings.codec, small.helper_share) == ("int8", 1)
 
 
@@ -134,6 +134,7 @@ def test_a_tuning_does_not_undo_the_savings_of_a_plan():
 
 
 @pytest.mark.slow_after(1)
+@pytest.mark.usefixtures("cheap_sparse")
 def test_sparse_replaces_int2_only_within_the_budget_of_a_home():
     usual = live()
     speed = usual.volunteers[0].speed

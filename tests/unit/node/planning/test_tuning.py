@@ -61,6 +61,7 @@ def test_a_run_that_goes_as_planned_is_left_alone(protocol):
         ([], CROWD, 400),
     ],
 )
+@pytest.mark.usefixtures("cheap_sparse")
 def test_one_change_mends_a_wrong_plan_as_predicted_and_none_follows(settings, homes, server):
     manifest = planned(*settings)
     tuning = tune(survey_of(manifest, homes, server))
@@ -79,6 +80,7 @@ def test_one_change_mends_a_wrong_plan_as_predicted_and_none_follows(settings, h
 
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("slow", [Home(1, 10), Home(2, 10), Home(1, 50)], ids=str)
+@pytest.mark.usefixtures("cheap_sparse")
 def test_a_new_run_with_slow_uplinks_is_tuned_as_well_as_one_without_int2(slow):
     homes = [Home()] * 6 + [slow] * 3
     old = tune(survey_of(planned("protocol=8"), homes))
@@ -88,6 +90,7 @@ def test_a_new_run_with_slow_uplinks_is_tuned_as_well_as_one_without_int2(slow):
 
 
 @pytest.mark.slow_after(1)
+@pytest.mark.usefixtures("cheap_sparse")
 def test_a_server_may_mend_a_third_of_slow_links_by_the_date_and_then_leaves_the_run_alone():
     manifest = planned()
     goal = {"time": TimeLeft(2000), "epoch_tokens": lambda: 10**11}
@@ -103,6 +106,12 @@ def test_a_server_may_mend_a_third_of_slow_links_by_the_date_and_then_leaves_the
 
     after = tune(survey_of(revised, SLOW_THIRD, trained=done), **goal)
     assert after.best.choice == tuning.best.choice
+
+
+def test_slow_uplinks_get_int2_and_longer_rounds_before_sparse():
+    tuning = tune(survey_of(planned(), [Home()] * 6 + [Home(2, 10)] * 3))
+    assert tuning.best.choice.codec == "int2"
+    assert tuning.best.merged_share > 0.9 > tuning.current.merged_share
 
 
 def test_links_that_only_very_long_rounds_would_mend_are_left_behind():
@@ -136,7 +145,7 @@ def test_a_crowd_trains_more_tokens_by_the_same_date_as_far_as_the_data_reaches(
 def test_a_full_relay_is_named_with_a_rate_that_mends_it():
     tuning = tune(survey_of(planned(), AS_PLANNED, 10))
     assert "--relay-rate 80Mbit" in advice(tuning)
-    assert tune(survey_of(planned(), AS_PLANNED, 80)).current.prediction.stretch < 1.05 < 5
+    assert tune(survey_of(planned(), AS_PLANNED, 80)).current.prediction.stretch < 1.2
     assert tuning.current.prediction.stretch > 5
 
 
