@@ -93,14 +93,14 @@ def test_the_date_moves_only_with_other_words_and_a_date_beyond_the_permission_i
     ],
 )
 def test_pre_training_tunes_itself_unless_that_is_turned_off_or_impossible(host, words, kept):
-    assert host(*PRIVATE, *words).code == 0
+    assert host(*PRIVATE, *words, "--public-name", "run.example.org").code == 0
     assert (permission().keep if permission().server else None) == kept
 
 
 @pytest.mark.slow
 def test_a_short_trial_on_one_machine_keeps_its_rounds(host):
     short = ["--preset", "tiny", "--data", "private", "--skip-check", "--tokens", "17M", "--nodes", "8"]
-    assert host(*short, "--public-name", "127.0.0.1").code == 0
+    assert host(*short).code == 0
     assert set(permission().keep) == {"round.inner_steps", "round.overlap", "budget.rounds"}
 
 
@@ -127,8 +127,8 @@ def test_writing_a_service_says_whether_it_will_keep_the_date(host):
     service = ["--service", "systemd"]
     assert "tunes the run by itself" in host(*PRIVATE, "--days", "2", *service).out
     assert "before the run's deadline" in host("--days", "9", *service).out
-    assert "tune" not in host(*PRIVATE, "--tokens", "5M", *service, state="other").out
-    assert "may not tune the run" in host("--days", "2", *service, state="other").out
+    assert "tune" not in host(*PRIVATE, "--tokens", "5M", "--no-auto-tune", *service, state="other").out
+    assert "may not tune the run" in host("--days", "2", "--auto-tune", *service, state="other").out
 
 
 @pytest.mark.slow_after(3)

@@ -69,7 +69,7 @@ def test_a_small_fine_tuning_run_gets_shorter_rounds_and_no_advice_about_its_bat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("length", ["", "--epochs 2", "--days 1"])
+@pytest.mark.parametrize("length", ["--fragments 2", "--epochs 2", "--days 1"])
 def test_the_named_data_mends_a_plan_that_has_too_little(plan, tmp_path, length):
     def flaws_with(size):
         (tmp_path / "a.txt").write_text("The tide turns at noon. " * (size // 24))

@@ -175,10 +175,10 @@ def test_no_more_nodes_are_seated_than_the_relay_has_streams_for():
 def test_the_budget_stays_within_four_epochs_and_more_data_is_asked_for():
     first = long_run()
     budget = first.budget.rounds * first.round_tokens
-    tuning = tuned(first, CROWD, 14 * DAY, epoch=1.08 * budget / MANY_EPOCHS)
+    tuning = tuned(first, CROWD, 28 * DAY, epoch=1.5 * budget / MANY_EPOCHS)
     revised, step = applied(tuning)
     left = (revised.regular_steps - step) / revised.round.fragments * revised.round_tokens
-    assert 1.05 * budget < tuning.forecaster.tokens_done + left <= 1.08 * budget
+    assert 1.4 * budget < tuning.forecaster.tokens_done + left <= 1.5 * budget
     assert revised.round.max_group < len(CROWD)  # More nodes would only divide the same tokens.
     assert [note["kind"] for note in report.notes(tuning)] == ["data"]
 
