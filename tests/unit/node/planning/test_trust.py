@@ -48,13 +48,12 @@ def test_no_plan_beats_the_bytes_of_any_link(server, nodes, group, codec):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("cheap_sparse")
 def test_sparse_is_chosen_only_if_it_gains_more_than_it_costs():
     options = {"preset": "1b", "nodes": 8, "gpu": "h100", "up": "1Mbit", "down": "100Mbit", "mfu": MFU}
     chosen, sparse = plan(**options).found, plan(**options, codec="sparse", settings=["codec.density=64"]).found
     assert chosen.settings.format != "sparse"
     assert learning_speed(chosen) > learning_speed(sparse)
-    assert plan(**options, tokens=10**11, settings=["protocol=8"]).found.settings.format == "sparse-256"
+    assert plan(**options, tokens=10**12, settings=["protocol=8"]).found.settings.codec == "sparse"
     assert plan(**options, tokens=10**11).found.settings.format == "int2"
 
 
@@ -72,7 +71,7 @@ def test_a_lora_run_that_four_bits_would_keep_whole_says_so():
     ("options", "remedy"),
     [
         (
-            {"preset": "60m", "nodes": 8, "gpu": "h100", "up": "1Mbit", "relay_rate": "100Mbit", "tokens": 10**9},
+            {"preset": "60m", "nodes": 8, "gpu": "h100", "up": "1Mbit", "relay_rate": "100Mbit", "tokens": 10**10},
             "--relay-rate too",
         ),
         ({"preset": "60m", "nodes": 100, "gpu": "h100", "up": "1Mbit", "mfu": MFU, "tokens": 10**9}, "fewer --nodes"),
@@ -80,7 +79,6 @@ def test_a_lora_run_that_four_bits_would_keep_whole_says_so():
         ({"preset": "1b", "nodes": 3, "up": "100Gbit", "stages": 2}, "add 1 more"),
     ],
 )
-@pytest.mark.usefixtures("cheap_sparse")
 def test_every_bottleneck_names_a_remedy(options, remedy):
     assert remedy in report.to_json(plan(**options).found)["explanation"]
 

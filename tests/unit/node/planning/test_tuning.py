@@ -73,8 +73,10 @@ def test_one_change_mends_a_wrong_plan_as_predicted_and_none_follows(settings, h
     # The run does not even know of its last change here, so it is not that which keeps it steady.
     after = tune(survey_of(revised, homes, server, trained=tuning.forecaster.tokens_done))
     assert after.values == {}
-    assert after.current.speed == pytest.approx(tuning.best.speed, rel=0.05)
-    assert after.current.seconds_left == pytest.approx(tuning.seconds_left, rel=0.05)
+    # The links are inferred from the rounds, and those of a crowd come out up to a quarter too slow before the change.
+    tolerance = 0.1 if homes is CROWD else 0.05
+    assert after.current.speed == pytest.approx(tuning.best.speed, rel=tolerance)
+    assert after.current.seconds_left == pytest.approx(tuning.seconds_left, rel=tolerance)
     assert after.current.tokens_left == pytest.approx(tuning.current.tokens_left, rel=0.05)
 
 
