@@ -20,7 +20,8 @@ It does not mean that:
   `atoll verify` checks these, and the anchors.
 
 The script covers an open run in its first phase, with the settings in `SUPPORTED` and all of its averages. For any
-other run, and for one that is invalid, it prints one line with the reason and exits with code 1.
+other run, and for one that is invalid, it prints one line with the reason and exits with code 1. It reads only
+`manifest.toml`, `phases/`, `store/` and `history/`. Give others only these, because the folder also holds private keys.
 """
 
 from __future__ import annotations
@@ -52,6 +53,7 @@ Manifest = dict[str, Any]  # The keys are those of the specification, such as "o
 
 def check_run(folder: Path) -> None:
     """Check the run in a server's state folder, or raise `CheckError`. See archive.md, Verification."""
+    require((folder / "history").is_dir(), f"{folder} has no history/; give the state folder of `atoll host`")
     run_id, manifest = read_manifest(folder / "manifest.toml")
     print(f"run     {run_id.hex()}, signed by {manifest['owner']}")
     refuse_other_settings(manifest)
@@ -164,8 +166,8 @@ def unpack(data: NDArray[np.uint8], count: int, bits: int) -> NDArray[np.uint8]:
     shifts = np.arange(0, 8, bits, dtype=np.uint8).reshape(-1, 1)
     full_blocks = data[:end_of_full_blocks].reshape(-1, 1, block_size) >> shifts
     last_block = data[end_of_full_blocks:] >> shifts
-    codes = np.concatenate([full_blocks.ravel(), last_block.ravel()])
-    return codes[:count] & np.uint8(2**bits - 1)
+    codes: NDArray[np.uint8] = np.concatenate([full_blocks.ravel(), last_block.ravel()]) & np.uint8(2**bits - 1)
+    return codes[:count]
 
 
 # Fragments and chunks

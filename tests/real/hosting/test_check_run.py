@@ -111,6 +111,7 @@ TAMPERINGS = {
     "momentum": ("store/checkpoints/*.safetensors", flip_bit(-4), "has another momentum"),
     "truncated checkpoint": (CHECKPOINT, truncate, "is malformed"),
     "head": ("store/head", flip_bit(10), "is damaged"),
+    "no archive": ("history", shutil.rmtree, "give the state folder of `atoll host`"),
     "later phase": ("phases/records", add_a_phase, "does not cover a run with several phases"),
 }
 
