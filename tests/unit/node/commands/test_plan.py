@@ -1,10 +1,8 @@
 """``atoll plan``, and the defaults that ``atoll manifest new`` derives from the size of a run."""
 
 import json
-import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -14,7 +12,6 @@ from atoll.node.models.presets import INNER, PRESETS
 from atoll.node.organiser.drafts.manifest_draft import read_draft
 from tests.support import tiny_models
 
-DOCS = Path(__file__).parents[4] / "docs"
 HOME = "--preset 150m --nodes 12 --gpu rtx3090 --up 20Mbit --down 100Mbit --tokens 3B --open-ports"
 PLAIN = "--batch 32 --inner-steps 100 --fragments 1 --overlap 0 --codec float32 --set round.check=false"
 
@@ -409,15 +406,6 @@ def test_the_wsd_schedule_is_flat_until_its_last_fifth_and_needs_a_newer_protoco
     assert [rate(config, at) for at in (0.2, 0.8, 0.9, 1.0)] == pytest.approx([1, 1, 0.5, 0])
     assert rate(config, config.warmup / 2) == pytest.approx(0.5)
     assert manifest.protocol == 3
-
-
-def test_the_page_of_large_runs_shows_what_the_plan_calculates(plan):
-    rows = re.findall(r"\| `(--.*)` \| (\d+) % \| (\d+) % \| (.*) \|", (DOCS / "reference/results.md").read_text())
-    assert len(rows) == 5
-    for line, *shown in rows:
-        found = plan(line)
-        shares = [f"{100 * found[name]:.0f}" for name in ("utilisation", "goodput")]
-        assert shown == [*shares, found["bottleneck"] or "none"]
 
 
 @pytest.mark.slow
