@@ -265,9 +265,9 @@ def auto_tune(
 ) -> int:
     """Give, renew or withdraw the server's permission to tune the run.
 
-    With it, `atoll host` applies what `atoll run tune` would propose, within bounds that the nodes check. A run that
-    `atoll host` starts with --days, --until or --auto-tune has it from the start. Withdrawing it does not need the
-    server's help. If a server without it has paused the run, --off ends that server's power to pause.
+    With it, `atoll host` applies what `atoll run tune` would propose, within bounds that the nodes check. A run of
+    `atoll host` has it from the start if it pre-trains, or has --days, --until or --auto-tune. Withdrawing it does not
+    need the server's help. If a server without it has paused the run, --off ends that server's power to pause.
 
     Examples:
 

@@ -135,7 +135,7 @@ class TuningStatus:
 
         has_date = self.until is not None and "budget.rounds" not in permission.keep
         aim = self._aim(self.until or 0) if has_date else ""
-        kept = f" It keeps your {', '.join(permission.keep)}." if permission.keep else ""
+        kept = f" It keeps {', '.join(permission.keep)}." if permission.keep else ""
         blocks = [[f"The server tunes the run by itself{aim}.{kept} To withdraw that permission:", f"{command} --off"]]
         if is_brief:
             blocks = [[f"The server tunes the run by itself{aim}."]]

@@ -223,8 +223,8 @@ def learning_rates(given: RunSettings, prediction: Prediction, *, is_on_examples
         momentum=own.get("inner.momentum"),
         is_rehearsing=job.rehearsal.share > 0,
     )
-    if scaling.is_carried(model, prediction.settings.codec, own.get("outer.optimizer", "nesterov")):
-        scaled |= scaling.carried_rates(job.shape, job.optimizer, steps, own.get("inner.momentum"))
+    if scaling.has_pretraining_recipe(model, prediction.settings.codec, own.get("outer.optimizer", "nesterov")):
+        scaled |= scaling.pretraining_rates(job.shape, job.optimizer, steps, rates.get("lr"), own.get("inner.momentum"))
     chosen = INNER | scaling.inner_defaults(model) | scaled | rates
     return {key: chosen[key] for key in keys}
 

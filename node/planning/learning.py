@@ -145,7 +145,7 @@ def token_value(cost: float, exponent: float = LOSS_EXPONENT) -> float:
     return math.exp(-cost / exponent)
 
 
-def unhurried(seconds: float) -> float:
+def weight_of_speed(seconds: float) -> float:
     """Return the share of its speed that counts for a run of this length. That of a run of minutes hardly matters."""
     return 1 / (1 + PATIENCE / seconds)
 

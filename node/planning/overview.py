@@ -56,7 +56,7 @@ def plan_lines(plan: Plan) -> list[str]:
     if plan.waits:
         reason = "the run is short either way" if found.job.is_unhurried else "the data is the limit"
         rows["compute used"] += f"; {reason}, so the nodes wait for each average"
-    if worth := Worth.of(found):
+    if worth := Worth.of(found, waits=plan.waits):
         rows["worth"] = worth.describe()
     if plan.run_traffic is not None:
         rows["node traffic"] = plan.run_traffic.describe_volunteer()
@@ -82,7 +82,7 @@ def host_lines(plan: Plan, trial: Trial | None = None) -> list[str]:
     is_assumed = plan.options.machines is None and {"gpu", "tflops"}.isdisjoint(plan.options.machine)
     cards = _cards(plan.found) + (" (assumed)" if is_assumed else "")
     rows = {"plan": f"{_budget(plan)} on {cards}: {_time(plan)}"}
-    if worth := Worth.of(plan.found):
+    if worth := Worth.of(plan.found, waits=plan.waits):
         rows["worth"] = worth.describe()
     if plan.traffic is not None:
         rows["node traffic"] = plan.traffic.describe_both()

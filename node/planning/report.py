@@ -66,7 +66,7 @@ def to_json(found: Prediction, remedy: str = REMEDY, *, waits: bool = False) -> 
     """Return the report of ``atoll plan --json``. Sizes are in bytes, times in seconds and rates in bit/s."""
     job = found.job
     averaging = found.round
-    worth = Worth.of(found)
+    worth = Worth.of(found, waits=waits)
     limit, explanation = bottleneck(found) or (None, None)
     if waits and found.fits and limit not in (None, "pipeline", "spare nodes"):
         explanation = _describe_waiting(found)
@@ -280,6 +280,9 @@ def to_text(
         return [*lines, "", *misfit_lines(found)]
 
     rows = _rows(found, rates, server, traffic, node_traffic)
+    if worth := Worth.of(found, waits=waits):
+        rows["worth"] = worth.describe()
+        rows["learning cost"] = worth.describe_cost()
     if audits is not None:
         rows["audits"] = audits.describe()
     lines += ["", *(f"{name:<16}{text}" for name, text in rows.items()), ""]
@@ -401,9 +404,6 @@ def _use_rows(prediction: Prediction) -> dict[str, str]:
         rows["goodput"] = f"{prediction.goodput:.1%} of the nodes' time reaches the model"
     if abs(prediction.compute_share - prediction.goodput) >= LEAST_DIFFERENCE:
         rows["compute used"] = f"{prediction.compute_share:.1%} of all the nodes' compute reaches the model"
-    if worth := Worth.of(prediction):
-        rows["worth"] = worth.describe()
-        rows["learning cost"] = worth.describe_cost()
     further = "stand by" if settings.nodes and settings.stages == 1 else "take turns, which raises the loss"
     unit = " GPUs" if settings.stages > 1 else ""
     rows["more nodes"] = f"help up to {_useful(prediction)}{unit}; further ones {further}"

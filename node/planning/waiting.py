@@ -15,12 +15,15 @@ from atoll.node.organiser.drafts import scaling
 from atoll.protocol.codecs.sparse import KEPT
 
 from .formats import FINE
-from .learning import learning_speed, loss_cost, unhurried
+from .learning import learning_speed, loss_cost, weight_of_speed
 from .prediction import Prediction, predict
 from .search import MAX_INNER_STEPS
 
 FREE_SECONDS = 3600.0
-"""A fine-tuning run waits this long in all even for no predicted gain, because its real nodes may be faster."""
+"""Time that hardly matters. A short pre-training run waits at most this long in all for a lower loss.
+
+A fine-tuning run does so even for no predicted gain, because its real nodes may be faster.
+"""
 SLOWDOWN = 1.5
 """Without a date, a run may take this many times as long for more rounds than it needs, or for a finer codec."""
 LEAST_GAIN = 0.005
@@ -55,15 +58,13 @@ def with_waiting(fastest: Prediction, fixed: Mapping[str, Any], seconds: float |
 def without_hurry(fastest: Prediction, fixed: Mapping[str, Any]) -> Prediction:
     """Return a plan whose nodes wait for the rounds if the lower loss is worth the time, and otherwise ``fastest``.
 
-    A run of a minute may take ten for that, whereas a run of days must learn faster by it.
+    A run of a minute may take ten for that. One that would lose hours keeps its pace, and its plan names the slow link.
     """
     if not _may_wait(fastest, fixed):
         return fastest
-    better = [
-        candidate
-        for candidate in _candidates(fastest, fixed)
-        if candidate.fits and math.isfinite(candidate.join) and _gain(candidate, fastest) >= LEAST_GAIN
-    ]
+    latest = fastest.finish + FREE_SECONDS
+    timely = [each for each in _candidates(fastest, fixed) if each.fits and each.finish <= latest]
+    better = [each for each in timely if math.isfinite(each.join) and _gain(each, fastest) >= LEAST_GAIN]
     chosen = max([fastest, *better], key=_merit)
     return fastest if chosen is fastest else predict(replace(chosen.job, is_unhurried=True), chosen.settings)
 
@@ -78,7 +79,7 @@ def _gain(waiting: Prediction, fastest: Prediction) -> float:
 
 
 def _merit(prediction: Prediction) -> float:
-    return learning_speed(prediction) * unhurried(prediction.finish)
+    return learning_speed(prediction) * weight_of_speed(prediction.finish)
 
 
 def _candidates(fastest: Prediction, fixed: Mapping[str, Any]) -> Iterator[Prediction]:

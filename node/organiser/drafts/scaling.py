@@ -5,7 +5,7 @@
 - The round: :func:`inner_steps` and :func:`longest_round`.
 - The rates, the schedule and the weight decay: :func:`inner_settings`.
 - The outer step: :func:`outer_settings`.
-- What pre-training changes in both, so that the outer momentum can do its work: :func:`carried_settings`.
+- Pre-training, with a high outer momentum and inner settings to match: :func:`pretraining_settings`.
 - The group: :func:`swarm_settings`, :func:`seats` and :func:`most_trainers`.
 
 :func:`recipe` combines them for a draft. The planner calls the same functions, and adds only what depends on
@@ -77,16 +77,20 @@ SPARSE_OUTER = {"lr": 1.0, "momentum": 0.0}
 DECAY_BY_DATE = "wsd"
 """The budget of a run with a deadline changes with its nodes, which a constant rate survives until its final decay."""
 LONG_STEPS = 10_000
-"""Pre-training that is not :func:`is_carried` gets weight decay from this many steps on."""
+"""Pre-training without :func:`pretraining_settings` gets weight decay from this many steps on."""
 MAX_WEIGHT_DECAY = 0.1
 """The usual value with AdamW, as in OpenDiLoCo and SmolLM3."""
 
-LONE_MOMENTUM, CARRIED_PEERS = 0.6, 16
+LONE_MOMENTUM, MOMENTUM_PEERS = 0.6, 16
 """MuLoCo's outer momentum for one node, and the most peers with which it has tuned one (arXiv:2505.23725)."""
 MAX_MOMENTUM = 0.85
 """A higher outer momentum gains little while averages are quick, and costs several times that once they are late."""
-CARRIED_OUTER_RATE = 1.0
-"""MuLoCo's outer rate for sixteen nodes. With it, what all peers have settled within a round is not overshot."""
+SHORT_ROUND, SHORT_ROUND_MOMENTUM = 3, 0.8
+"""The fewest inner steps that were swept, and the highest outer momentum that did no harm with them."""
+MAX_REMEMBERED_SHARE = 1 / 8
+"""The largest share of a run that the outer momentum remembered in the sweeps: 5 of 40 rounds, with 0.8."""
+PRETRAINING_OUTER_RATE = 1.0
+"""MuLoCo's outer rate for sixteen nodes. A higher one would overshoot where the peers agree."""
 SWEPT_RATE, SWEPT_STEPS = 0.01, 3000
 """Muon's best rate in the sweeps, and the steps with which it was found."""
 HEAD_WIDTH, MAX_HEAD_FACTOR = 256, 1.5
@@ -494,19 +498,19 @@ def sparse_outer_rate(peers: int) -> float:
     return round(min(max(rate, 1.0), 2.0), 1)
 
 
-# --- Pre-training, in which the outer momentum carries the work
+# --- Pre-training
 
 
-def is_carried(model: AnyModelConfig, codec: str, outer_optimizer: str = "nesterov") -> bool:
-    """Return whether a run gets :func:`carried_settings`. They were swept for pre-training with whole averages."""
+def has_pretraining_recipe(model: AnyModelConfig, codec: str, outer_optimizer: str = "nesterov") -> bool:
+    """Return whether a run gets :func:`pretraining_settings`. They were swept with codecs that send every value."""
     kind = get_codec(codec)
     return is_pretraining(model) and outer_optimizer == "nesterov" and not (kind.is_sparse or kind.has_factors)
 
 
-def carried_settings(
+def pretraining_settings(
     shape: ModelShape, optimizer: str, *, steps: float, round_steps: int, peers: int, own: Mapping[str, float]
 ) -> dict[str, dict[str, Scalar]]:
-    """Return the fields of ``[inner]`` and ``[outer]`` that replace the usual ones if a run :func:`is_carried`.
+    """Return the fields of ``[inner]`` and ``[outer]`` that replace the usual ones in pre-training.
 
     Each peer normalises its own noisy gradient, so their mean is a shorter step than one process would take. A high
     outer momentum restores that length, and averages the noise of several rounds. The inner settings make room for it.
@@ -519,43 +523,56 @@ def carried_settings(
         peers: The number of peers.
         own: The values that stay, by key. AdamW needs its ``inner.adamw_lr`` among them.
     """
-    # In the shortest rounds, Muon's own momentum outlasts a round, and a higher outer one on top of it diverges.
-    rounds = steps / round_steps if round_steps >= MIN_INNER_STEPS else 1
-    momentum = own.get("outer.momentum", outer_momentum(peers, rounds))
-    inner = carried_rates(shape, optimizer, steps, own.get("inner.momentum"))
+    momentum = own.get("outer.momentum", outer_momentum(peers, steps / round_steps, round_steps))
+    inner = pretraining_rates(shape, optimizer, steps, own.get("inner.lr"), own.get("inner.momentum"))
 
     # The momentum would carry the first, quick descent far beyond its end.
     warmup_share = min(WARMUP_ROUNDS * round_steps / steps, MAX_ROUNDS_WARMUP)
     inner["warmup"] = max(warmup_share, _warmup(MUON_WARMUP_STEPS, steps))
 
     # A step shrinks the weights by the share rate × decay, which the outer step carries like any steady direction.
-    outer_gain = own.get("outer.lr", CARRIED_OUTER_RATE) / (1 - momentum)
+    outer_gain = own.get("outer.lr", PRETRAINING_OUTER_RATE) / (1 - momentum)
     rate_key = inner_optimizer(optimizer).rate
     peak_rate = own.get(f"inner.{rate_key}") or inner[rate_key]
     inner["weight_decay"] = min(FORGETTING / (peak_rate * steps * outer_gain), MAX_WEIGHT_DECAY)
     return {
         "inner": {key: _rounded(value) for key, value in inner.items()},
-        "outer": {"lr": CARRIED_OUTER_RATE, "momentum": momentum},
+        "outer": {"lr": PRETRAINING_OUTER_RATE, "momentum": momentum},
     }
 
 
-def carried_rates(shape: ModelShape, optimizer: str, steps: float, momentum: float | None = None) -> dict[str, float]:
-    """Return the peak rates among :func:`carried_settings`. Only Muon has others, for which ``momentum`` is its own."""
+def pretraining_rates(
+    shape: ModelShape, optimizer: str, steps: float, own_rate: float | None = None, momentum: float | None = None
+) -> dict[str, float]:
+    """Return the peak rates among :func:`pretraining_settings`. AdamW as the inner optimizer keeps its usual one.
+
+    ``own_rate`` and ``momentum`` are Muon's, if the author has set them.
+    """
     if optimizer != MUON.name:
         return {}
     # Weight decay keeps the weights from outgrowing their steps, so the rate falls more slowly than without it.
     rate = min(SWEPT_RATE * math.pow(SWEPT_STEPS / steps, 0.25), INNER["lr"])
     for_momentum = 1.0 if momentum is None else _rate_factor(momentum) / _rate_factor(MUON_MOMENTUM)
+    muon = rate * for_momentum
     # MuLoCo gives both optimizers one rate, and nanochat lowers AdamW's with the square root of the width.
-    for_head = min(math.sqrt(HEAD_WIDTH / shape.width), MAX_HEAD_FACTOR)
-    return {"lr": _rounded(rate * for_momentum), "adamw_lr": _rounded(rate * for_head)}
+    head = rate * min(math.sqrt(HEAD_WIDTH / shape.width), MAX_HEAD_FACTOR)
+    if own_rate and own_rate < muon:  # Somebody who lowers --lr after a divergence means all weights.
+        head *= own_rate / muon
+    return {"lr": _rounded(muon), "adamw_lr": _rounded(head)}
 
 
-def outer_momentum(peers: int, rounds: float) -> float:
+def outer_momentum(peers: int, rounds: float, round_steps: int) -> float:
     """Return the outer momentum of pre-training: 0.75 for 4 peers and 0.8 for 8, or 0.85 for 8 in 1,000 rounds."""
+    # In the shortest rounds, Muon's own momentum outlasts a round, and a high outer one on top of it diverges.
+    if round_steps < SHORT_ROUND:
+        return LONE_MOMENTUM
+    highest = SHORT_ROUND_MOMENTUM if round_steps < MIN_INNER_STEPS else MAX_MOMENTUM
+
+    lone_memory = 1 / (1 - LONE_MOMENTUM)
     further_rounds = max(rounds / PRETRAINING_ROUNDS, 1)
-    remembered_rounds = math.cbrt(min(peers, CARRIED_PEERS) * further_rounds) / (1 - LONE_MOMENTUM)
-    return round(min(1 - 1 / remembered_rounds, MAX_MOMENTUM), 2)
+    remembered_rounds = lone_memory * math.cbrt(min(peers, MOMENTUM_PEERS) * further_rounds)
+    remembered_rounds = min(remembered_rounds, max(MAX_REMEMBERED_SHARE * rounds, lone_memory))
+    return round(min(1 - 1 / remembered_rounds, highest), 2)
 
 
 # --- All of it, for a draft
@@ -605,11 +622,11 @@ def recipe(shape: ModelShape, given: Given, tokens: int | None, peers: int) -> d
 
     # These settings are only valid for some lengths of a round, so that length must stay what their author assumed.
     has_own_overlap = given.has("round.overlap") and rules.overlap > 0
-    has_carried_recipe = is_carried(model, given.codec.name, given.outer.optimizer)
+    is_swept = has_pretraining_recipe(model, given.codec.name, given.outer.optimizer)
     steps_per_round = rules.inner_steps
     if not (given.has("round.inner_steps", "round.fragments") or rules.every or has_own_overlap):
         budget_steps = budget / step_tokens
-        steps_per_round = inner_steps(budget_steps, PRETRAINING_ROUNDS if has_carried_recipe else ROUNDS)
+        steps_per_round = inner_steps(budget_steps, PRETRAINING_ROUNDS if is_swept else ROUNDS)
         if not is_pretraining(model):
             steps_per_round = min(steps_per_round, longest_round(budget_steps, is_tuned=True))
     steps = max(tokens / step_tokens, 1) if tokens else given.budget.rounds * steps_per_round
@@ -626,10 +643,10 @@ def recipe(shape: ModelShape, given: Given, tokens: int | None, peers: int) -> d
         is_rehearsing=given.data.rehearsal is not None,
     )
     outer = outer_settings(given, steps, peers)
-    if has_carried_recipe:
+    if is_swept:
         usual = {} if inner.optimizer == MUON.name else {"inner.adamw_lr": float(schedule["adamw_lr"])}
         own = usual | _own_values(given)
-        carried = carried_settings(
+        carried = pretraining_settings(
             shape, inner.optimizer, steps=steps, round_steps=steps_per_round, peers=peers, own=own
         )
         schedule |= carried["inner"]

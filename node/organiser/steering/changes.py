@@ -268,6 +268,9 @@ def _following(before: Mapping[str, Any], after: Mapping[str, Any], given: Colle
     is_raised = get_codec(before["codec"]["name"]).is_sparse and before["outer"]["lr"] > old["outer"]["lr"]
     always = (*ROUNDS, ("outer", "lr")) if is_raised else ROUNDS
     fields = [(t, key) for t, key in fields if (t, key) in always or old[t].get(key) == before[t][key]]
+    # Beside a momentum that was chosen, the rate was chosen too, even if it equals the default of this codec.
+    if before["outer"]["momentum"] != old["outer"]["momentum"] and not is_raised:
+        fields = [field for field in fields if field != ("outer", "lr")]
     new = _with_defaults(without(after, fields))
     # Only with several rounds in flight does round.stale have no default but the field's own.
     found = {field: new[field[0]].get(field[1], OPTIONAL.get(field)) for field in fields}

@@ -18,7 +18,7 @@ from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.rules.manifest import Manifest
 
-from ..learning import token_value, unhurried
+from ..learning import token_value, weight_of_speed
 from ..search import MIN_ROUNDS
 from ..traffic_budget import TrafficBudget
 from .choices import Choice, choices
@@ -286,7 +286,7 @@ class _Ranking:
             return False
 
         def merit(of: Forecast) -> float:
-            return of.learning_speed * unhurried(self.forecaster.seconds_in_all(of))
+            return of.learning_speed * weight_of_speed(self.forecaster.seconds_in_all(of))
 
         return forecast.loss_cost > self.unchanged.loss_cost and merit(forecast) < (1 + WORTH) * merit(self.unchanged)
 

@@ -39,6 +39,6 @@ def inputs(tmp_path_factory):
 def test_a_case_gives_the_manifest_of_the_release(version, group, case, inputs, monkeypatch):
     monkeypatch.setenv("ATOLL_CACHE", str(inputs(group) / "cache"))
     # No option asks for the rates that pre-training had. They are still those of a run with the sparse codec.
-    monkeypatch.setattr(scaling, "is_carried", lambda *_: False)
+    monkeypatch.setattr(scaling, "has_pretraining_recipe", lambda *_: False)
     monkeypatch.chdir(inputs(group))
     assert fields_of(case) == recorded(version, group)[case]

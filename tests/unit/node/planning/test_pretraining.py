@@ -9,6 +9,7 @@ from atoll.__main__ import run
 from atoll.node.organiser.drafts import scaling
 from atoll.node.organiser.drafts.new_draft import DraftOptions, make_draft
 from atoll.node.organiser.drafts.run_settings import RunSettings
+from atoll.node.organiser.steering.changes import revise
 from atoll.node.planning import overview
 from atoll.node.planning.live.tuning import tune
 from atoll.node.planning.planner import PlanOptions, plan_for_host
@@ -48,7 +49,7 @@ def forgetting(manifest, rate="lr"):
 def test_real_sizes_get_settings_within_the_published_ones(preset, steps, round_steps, peers):
     """The bounds come from the configurations of MuLoCo, OpenDiLoCo, modded-nanogpt and nanochat."""
     shape = ModelShape.from_preset(preset)
-    found = scaling.carried_settings(shape, "muon", steps=steps, round_steps=round_steps, peers=peers, own={})
+    found = scaling.pretraining_settings(shape, "muon", steps=steps, round_steps=round_steps, peers=peers, own={})
     inner, outer = found["inner"], found["outer"]
     gain = outer["lr"] / (1 - outer["momentum"])
     assert 4.5 <= gain <= 10
@@ -63,8 +64,25 @@ def test_the_outer_momentum_grows_with_the_nodes_and_the_rounds():
     assert momenta[2] == 0.8 < drafted(tokens=10**11).outer.momentum
 
 
-def test_rounds_that_muons_momentum_outlasts_get_no_higher_outer_one():
-    assert drafted("round.inner_steps=3").outer.momentum == 0.8
+@pytest.mark.parametrize(("round_steps", "momentum"), [(1, 0.6), (3, 0.8), (10, 0.84)])
+def test_rounds_that_muons_momentum_outlasts_get_a_lower_outer_one(round_steps, momentum):
+    assert drafted(f"round.inner_steps={round_steps}", nodes=32).outer.momentum == momentum
+
+
+def test_the_outer_momentum_remembers_only_a_small_part_of_a_run():
+    assert [scaling.outer_momentum(32, rounds, 100) for rounds in (10, 40, 100)] == [0.6, 0.8, 0.84]
+
+
+def test_a_lower_rate_also_lowers_that_of_the_head():
+    usual = drafted().inner
+    assert drafted(f"inner.lr={usual['lr'] / 10}").inner["adamw_lr"] == pytest.approx(usual["adamw_lr"] / 10, rel=0.01)
+    assert drafted("inner.lr=0.05").inner["adamw_lr"] == usual["adamw_lr"]
+
+
+def test_the_outer_step_survives_a_phase_with_the_sparse_codec():
+    manifest = drafted()
+    sparse = revise(manifest, {"codec.name": "sparse"})
+    assert revise(sparse, {"codec.name": "int2"}).outer == sparse.outer == manifest.outer
 
 
 @pytest.mark.parametrize("word", ["inner.lr=0.02", "outer.momentum=0.9", "outer.lr=0.7", "inner.momentum=0.95"])
@@ -106,6 +124,24 @@ def test_a_short_run_takes_minutes_more_for_a_lower_loss():
     assert hasty.found.finish < patient.found.finish < 900
     assert Worth.of(patient.found).loss_cost < Worth.of(hasty.found).loss_cost / 1.5
     assert "the run is short either way" in " ".join(overview.plan_lines(patient))
+
+
+def test_the_pauses_of_a_short_run_do_not_count_against_its_cards():
+    said = " ".join(" ".join(overview.plan_lines(plan(SHORT))).split())
+    assert "8 cards learn about as much as 6 in one machine (perhaps 5 to 7), apart from their pauses" in said
+
+
+@pytest.mark.slow
+def test_a_crowd_behind_a_slow_server_does_not_wait_for_hours_and_is_told_what_it_loses():
+    crowd = plan({"preset": "150m", "tokenizer": "bytes", "nodes": 100})
+    assert not crowd.waits
+    assert crowd.found.job.tokens > 40 * crowd.found.job.shape.trained
+    assert "fewer --nodes" in Worth.of(crowd.found).describe()
+
+
+def test_mixed_cards_are_worth_a_share_of_their_compute():
+    worth = Worth(cards=10, compute_share=0.5, loss_cost=0, exponent=0.08, has_equal_cards=False)
+    assert worth.describe() == "10 cards learn about as much as 50% of their compute in one machine"
 
 
 @pytest.mark.slow_after(1)
