@@ -6,6 +6,7 @@ import os
 import re
 import runpy
 from importlib import metadata
+from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -20,7 +21,10 @@ PINS = [Requirement(line) for line in lock.pins(TEXT)]
 TARGETS = [lock.Target(python, platform) for python in lock.pythons() for platform in lock.PLATFORMS]
 PROJECT = lock.project()
 
-locked_environment = pytest.mark.skipif(os.environ.get("LOCK") == "/dev/null", reason="the newest versions are tried")
+locked_environment = pytest.mark.skipif(
+    os.environ.get("LOCK") == "/dev/null" or find_spec("lm_eval") is not None,
+    reason="the newest versions are tried, or `make install-long` has replaced a locked one",
+)
 
 
 def declared():

@@ -375,12 +375,12 @@ def test_a_rule_for_merging_works_with_the_default_overlap(new):
 def test_muon_fits_the_rounds_and_a_given_momentum_brings_its_rate(new):
     line = "--preset tiny --batch 4 --tokens 16.384M --peers 8"  # Each peer takes 4,000 steps.
     fitted, usual = new(line).inner, new(f"{line} --set inner.momentum=0.95").inner
-    assert (fitted["momentum"], fitted["beta2"], fitted["warmup"]) == (0.85, 0.99, 0.05)
-    assert usual["lr"] == pytest.approx(0.6 / 4000**0.5, rel=0.005)
+    assert (fitted["momentum"], fitted["beta2"], fitted["warmup"]) == (0.85, 0.99, 0.1)
+    assert fitted["lr"] == pytest.approx(0.01 * (3000 / 4000) ** 0.25, rel=0.005)
     assert fitted["lr"] == pytest.approx(3**0.5 * usual["lr"], rel=0.005)
     assert new("--preset tiny --tokens 16M --peers 2").inner["beta2"] ** 2 == pytest.approx(0.95, abs=0.001)
     adamw = new(f"{line} --optimizer adamw").inner
-    assert (adamw["momentum"], adamw["beta2"], adamw["warmup"]) == (0.95, 0.95, 0.02)
+    assert (adamw["momentum"], adamw["beta2"], adamw["warmup"]) == (0.95, 0.95, 0.1)
 
 
 @pytest.mark.slow
