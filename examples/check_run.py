@@ -1,5 +1,6 @@
 """Check a run from its server's folder, and recompute its weights bit for bit, without atoll.
 
+    pip install numpy blake3 cryptography msgspec safetensors
     python examples/check_run.py ~/.local/state/atoll/host
 
 A run is a chain of signed commits. Each names the averaged pseudo-gradients of one round by their hashes, and states
@@ -10,18 +11,21 @@ step of the outer optimizer. This script follows docs/spec, whose sections its d
 
 - The owner has signed the manifest, and the initial weights are the ones that it pins.
 - The commits lead without a gap to the folder's head, and a majority of each round's members has signed its commit.
-- The signed averages give the weights and momentum that every commit states and every stored checkpoint holds.
+- The signed averages give the weights and momentum that these commits state, and that their checkpoints hold.
 
 It does not mean that:
 
 - The averages are honest, or that anybody has trained. A majority of a round can sign anything, and keys are free.
-- This is the run that you want, or its only or newest chain. Compare the run id and the digest with published ones.
+- This is the run that you want, or its only or newest chain. Compare the run id and the digest with those on
+  the model card of an export.
 - The commits keep all other rules, such as those on tokens, leases, skipped outer steps and the range of a payload.
   `atoll verify` checks these, and the anchors.
 
 The script covers an open run in its first phase, with the settings in `SUPPORTED` and all of its averages. For any
-other run, and for one that is invalid, it prints one line with the reason and exits with code 1. It reads only
-`manifest.toml`, `phases/`, `store/` and `history/`. Give others only these, because the folder also holds private keys.
+other run, and for one that is invalid, it prints one line with the reason and exits with code 1.
+
+It needs only `manifest.toml`, `phases/`, `store/` and `history/`. Give others only these, because the folder also holds
+private keys. Stop the server before you copy them, or the copy may lack its newest commits.
 """
 
 from __future__ import annotations
@@ -57,7 +61,7 @@ def check_run(folder: Path) -> None:
     run_id, manifest = read_manifest(folder / "manifest.toml")
     print(f"run     {run_id.hex()}, signed by {manifest['owner']}")
     refuse_other_settings(manifest)
-    refuse_later_phases(folder / "phases/records")
+    refuse_later_phases(folder, manifest)
 
     chain = read_chain(folder)
     check_chain(chain, run_id, manifest)
@@ -70,6 +74,7 @@ def check_run(folder: Path) -> None:
         require(state.digest() == commit.body.state_digest, f"{commit} states other weights than the replay gives")
         apply_commit(state, commit, read_averages(folder, commit), manifest)
         check_checkpoints(folder, commit, state)
+    name_other_checkpoints(folder, chain)
     print(f"digest  {state.digest().hex()}")
     print("OK: these weights follow from the initial weights and the signed averages")
 
@@ -381,14 +386,17 @@ def refuse_other_settings(manifest: Manifest) -> None:
     require(is_one_at_a_time, "this script does not cover a round.overlap that puts several rounds in flight")
 
 
-def refuse_later_phases(path: Path) -> None:
+def refuse_later_phases(folder: Path, manifest: Manifest) -> None:
     """Refuse a run that its owner or its server has changed, paused or stopped. See phases.md, Records."""
-    if not path.exists():
-        return
+    path = folder / "phases/records"
+    # Without the records, the weights from before a rewind would pass for the run's.
+    require(path.parent.is_dir() or not manifest.get("access.steerable"), f"{folder} has no phases/; copy that too")
     with reading(path):
-        records = msgpack.decode(path.read_bytes(), type=list[bytes])
+        records = msgpack.decode(path.read_bytes(), type=list[bytes]) if path.exists() else []
         tags = {msgpack.decode(record)[0][0] for record in records}
-    require(tags <= {"announcement", "ending"}, "this script does not cover a run with several phases")
+    is_unchanged = tags <= {"announcement", "ending"} and not any(folder.glob("phase-*"))
+    advice = "use `atoll verify`, or host a run with --no-auto-tune and do not change it"
+    require(is_unchanged, f"this script does not cover a run with several phases; {advice}")
 
 
 # The server's files. See archive.md, The files of an archive.
@@ -397,6 +405,7 @@ def refuse_later_phases(path: Path) -> None:
 def read_chain(folder: Path) -> list[Commit]:
     """Return the commits that lead to the head, oldest first. The folder may also hold abandoned forks."""
     path = folder / "store/head"
+    require(path.exists(), f"{path} is missing; the run has no commit yet, or the copy is incomplete")
     with reading(path):
         data = path.read_bytes()
         require(blake3(data[:-32]).digest() == data[-32:], f"{path} is damaged")
@@ -416,7 +425,7 @@ def read_chain(folder: Path) -> list[Commit]:
 
 def read_commits(lineage: Path) -> Iterator[Commit]:
     """Yield the old commits from their packs, and the recent ones from their own files."""
-    for path in lineage.glob("*.pack"):
+    for path in lineage.glob("[0-9]*.pack"):
         with reading(path):
             data = path.read_bytes()
             index_end = 4 + int.from_bytes(data[:4], "little")
@@ -424,7 +433,7 @@ def read_commits(lineage: Path) -> Iterator[Commit]:
             require(data.startswith(blake3(index).digest(), index_end), f"{path} is damaged or truncated")
             sizes = [size for _link, _is_signed, size in msgpack.decode(index)]
             yield from map(Commit.decode, split(data, index_end + 32, sizes))
-    for path in lineage.glob("*.commit"):
+    for path in lineage.glob("[0-9]*.commit"):
         with reading(path):
             yield Commit.decode(path.read_bytes())
 
@@ -467,6 +476,14 @@ def check_checkpoints(folder: Path, commit: Commit, state: State) -> None:
             saved = load_file(path)
             require(saved["params"].tobytes() == state.weights.tobytes(), f"{path} has other weights than the replay")
             require(saved["momentum"].tobytes() == state.momentum.tobytes(), f"{path} has another momentum")
+
+
+def name_other_checkpoints(folder: Path, chain: list[Commit]) -> None:
+    """Warn of weights that the result says nothing about, such as those of a fork or of a later commit."""
+    checked = {commit.file_stem for commit in chain}
+    for path in sorted(folder.glob("*/checkpoints/[0-9]*.safetensors")):
+        if path.stem not in checked:
+            print(f"warning: {str(path)!r} is not on the chain to the head, and was not checked", file=sys.stderr)
 
 
 # Errors and the command line

@@ -93,6 +93,10 @@ def add_a_phase(path):
     path.write_bytes(msgpack.encode([msgpack.encode([["transition"], None, b""])]))
 
 
+def add_a_phase_folder(path):
+    path.with_name("phase-1-00000000").mkdir()
+
+
 COMMIT = "history/lineage/000000000002-*"
 AVERAGES = "history/log/000000000002-*"
 CHECKPOINT = "history/checkpoints/*.safetensors"
@@ -113,6 +117,9 @@ TAMPERINGS = {
     "head": ("store/head", flip_bit(10), "is damaged"),
     "no archive": ("history", shutil.rmtree, "give the state folder of `atoll host`"),
     "later phase": ("phases/records", add_a_phase, "does not cover a run with several phases"),
+    "folder of a later phase": ("store", add_a_phase_folder, "does not cover a run with several phases"),
+    "no phases": ("phases", shutil.rmtree, "has no phases/"),
+    "no head": ("store/head", Path.unlink, "the run has no commit yet"),
 }
 
 
@@ -134,6 +141,22 @@ def test_a_tampered_copy_is_refused_in_one_line(served, tmp_path, monkeypatch, n
     folder = shutil.copytree(served[0], tmp_path / "copy")
     change(min(folder.glob(pattern)))
     assert_refuses(folder, reason, monkeypatch)
+
+
+@pytest.mark.slow
+def test_a_checkpoint_outside_the_chain_is_named(served, tmp_path, capsys):
+    folder = shutil.copytree(served[0], tmp_path / "copy")
+    other = shutil.copy(min(folder.glob(CHECKPOINT)), folder / "store/checkpoints/000000009999-00.safetensors")
+    check_run.check_run(folder)
+    assert capsys.readouterr().err == f"warning: '{other}' is not on the chain to the head, and was not checked\n"
+
+
+@pytest.mark.slow
+def test_the_hidden_files_of_a_copy_from_a_mac_are_ignored(served, tmp_path):
+    folder = shutil.copytree(served[0], tmp_path / "copy")
+    for path in list(folder.glob("*/*/0*")):
+        path.with_name(f"._{path.name}").write_bytes(b"\x00\x05\x16\x07")
+    assert_reproduces(folder, served[1])
 
 
 @pytest.mark.slow
