@@ -1,7 +1,8 @@
 """Check a run from its server's folder, and recompute its weights bit for bit, without atoll.
 
-    pip install numpy blake3 cryptography msgspec safetensors
     python examples/check_run.py ~/.local/state/atoll/host
+
+It needs the packages numpy, blake3, cryptography, msgspec and safetensors. `atoll env run python` has them all.
 
 A run is a chain of signed commits. Each names the averaged pseudo-gradients of one round by their hashes, and states
 the digest of the weights before that round. Whoever has the initial weights and the averages can therefore repeat every
