@@ -53,12 +53,8 @@ class Trial:
     warmup_steps: int | None = None
 
     @property
-    def steps(self) -> int:
-        return STEPS
-
-    @property
     def tokens(self) -> int:
-        return self.steps * self.batch * CONTEXT
+        return STEPS * self.batch * CONTEXT
 
 
 @functools.cache
@@ -80,8 +76,8 @@ def settings_of(trial: Trial, seed: int) -> Row:
     if trial.beta2 is not None:
         inner["beta2"] = trial.beta2
     if trial.warmup_steps is not None:
-        inner["warmup"] = min(trial.warmup_steps / trial.steps, 0.5)
-    settings = {"model": {**run.model, "seed": seed}, "inner": inner, "nodes": trial.nodes, "steps": trial.steps}
+        inner["warmup"] = min(trial.warmup_steps / STEPS, 0.5)
+    settings = {"model": {**run.model, "seed": seed}, "inner": inner, "nodes": trial.nodes, "steps": STEPS}
     settings |= {"inner_steps": trial.inner_steps, "delay": trial.delay, "outer": [run.outer.lr, run.outer.momentum]}
     return settings
 
@@ -99,7 +95,8 @@ def train(settings: Row) -> float:
     evaluator = _evaluator(model.model_copy(update={"seed": 0}))
     text = evaluator.corpus.train
     sequences = Units(len(text), CONTEXT, model.seed).batch(text, np.arange(steps * nodes * inner.batch))
-    rounds = Rounds(settings["inner_steps"], *settings["outer"], delay=settings["delay"])
+    lr, momentum = settings["outer"]
+    rounds = Rounds(settings["inner_steps"], lr, momentum, settings["delay"])
     return evaluator.loss(train_replicas(model, inner, sequences.reshape(steps, nodes, inner.batch, -1), rounds))
 
 

@@ -1,7 +1,5 @@
 """Runs :func:`.command.main`."""
 
-import sys
-
 from .command import main
 
-sys.exit(main())
+main()

@@ -10,6 +10,7 @@ from pathlib import Path
 from bench.support.common import Row
 from bench.support.hosting import hosting
 
+from atoll.node.models.config import ModelConfig
 from atoll.node.monitor.events import EVENT_FILE, read_events
 from atoll.node.organiser.exports.saved_weights import read_weights
 
@@ -35,6 +36,7 @@ def train(folder: Path, options: Sequence[str], nodes: int, text: Text) -> Row:
 
     states = [read_weights(folder / child.name) for child in children]
     last = states[0]
+    assert isinstance(last.model, ModelConfig)  # The options name a preset.
     events = read_events(folder / children[0].name / EVENT_FILE)
     return {
         "loss": text.loss(last.model, last.params),
