@@ -214,7 +214,9 @@ class RoundState:
     def log_refusal(self, member: int, reason: str, fault: Fault = Fault.HOSTILE) -> None:
         """Log that the round goes on without a member. A ``LOCAL`` fault is this peer's own, and blames nobody."""
         peer = self.peers[member]
-        if fault is Fault.LOCAL:
+        # A member that could not reach this peer gives it up for the round, and so looks as if it were gone itself.
+        was_cut_off = self.around.transport.restored_at() > self.started - self.silence
+        if fault is Fault.LOCAL or (fault is Fault.GONE and was_cut_off):
             self.around.events("warning", message=f"the round goes on without {peer}: {reason}")
         else:
             self.around.events("refused", peer=peer, reason=reason, fault=fault.value, round=self.roster.round)

@@ -401,6 +401,9 @@ class HivemindTransport(Transport):
     def relayed_share(self) -> float | None:
         return self._relay.relayed_share()
 
+    def restored_at(self) -> float:
+        return self._supervisor.restarted_at
+
     @property
     def is_relay_full(self) -> bool:
         """Whether this peer needs a relay, and has none because the last one that it asked is full."""

@@ -130,6 +130,9 @@ class ScopedTransport(Transport):
     def wall(self) -> float:
         return self._base.wall()
 
+    def restored_at(self) -> float:
+        return self._base.restored_at()
+
     def correct(self, seconds: float) -> None:
         self._base.correct(seconds)
 

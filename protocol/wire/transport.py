@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
@@ -353,6 +354,10 @@ class Transport(ABC):
     def relayed_share(self) -> float | None:
         """Return the share of this peer's recent calls to peers behind NAT that needed a circuit, if it made any."""
         return None
+
+    def restored_at(self) -> float:
+        """Return the :meth:`now` at which this peer's own end of the network last came back after a failure."""
+        return -math.inf
 
     @abstractmethod
     def learn(self, peer: PeerId, addresses: list[str]) -> None:

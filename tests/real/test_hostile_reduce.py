@@ -262,8 +262,10 @@ def test_a_peer_whose_daemon_dies_in_a_round_blames_no_other_peer(swarm: tuple[a
             return [(n, f) for _, n, kind, f in swarm.events[first:] if kind == event]
 
         await swarm.until("a round", lambda: any(n == victim for n, _ in since("seal")))
+        killed = transport.now()
         os.kill(before, signal.SIGKILL)
-        await swarm.until("another daemon", lambda: transport.daemon_pid not in (None, before))
+        await swarm.until("another daemon", lambda: transport.restored_at() > killed)
+        assert transport.daemon_pid not in (None, before)
         seals = len(since("seal"))
         await swarm.until("a round with it", lambda: any(n == victim for n, _ in since("seal")[seals:]))
         count = len(swarm.commits)

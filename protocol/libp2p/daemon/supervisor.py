@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
+import math
 from collections.abc import AsyncIterator, Callable, Iterator, Set
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
@@ -78,6 +79,8 @@ class Supervisor:
         """Set except inside :meth:`switched_off`."""
         self._is_wanted.set()
         self.daemon: Daemon | None = None
+        self.restarted_at = -math.inf
+        """The time at which the last daemon but the first was ready."""
         self.silence = Silence()
         self.addresses: list[str] = []
         """The multiaddresses to give to other peers, most widely reachable first."""
@@ -247,6 +250,7 @@ class Supervisor:
                 except Exception as error:
                     log.warning("could not restart the p2p daemon, retrying: %s", str(error) or repr(error))
             # The callback must not block: the new daemon may die while peers are pinged, and this loop must notice.
+            self.restarted_at = self._clock()
             self._on_restarted()
 
     async def monitor(self) -> None:
