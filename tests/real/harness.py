@@ -97,7 +97,8 @@ def small_manifest(data: Path, **sections: Any) -> Manifest:
     """A signed manifest of a run whose rounds take a second or two."""
     rules = {"inner_steps": STEPS, "silence": silence(), **sections.pop("round", {})}
     state = {"chunk": 4096, "checkpoint_every": 4, **sections.pop("state", {})}
-    manifest = new_manifest("small", data=data, model=MODEL, inner={"batch": 2}, round=rules, state=state, **sections)
+    model = MODEL | sections.pop("model", {})
+    manifest = new_manifest("small", data=data, model=model, inner={"batch": 2}, round=rules, state=state, **sections)
     return manifest.sign(OWNER)
 
 

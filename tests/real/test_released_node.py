@@ -135,8 +135,11 @@ def test_a_stranger_earns_its_seat_at_a_server_of_another_version(tmp_path, sour
 def test_a_released_node_and_a_current_node_follow_a_change_of_a_run_that_the_release_has_planned(
     tmp_path, sources, version, protocol, codec
 ):
+    options = ["--codec", codec] if codec else []
+    if version == "0.10.0":
+        options.append("--audit")  # The outputs of 0.9.0 include audits, which it had by default on 127.0.0.1 too.
     with runs_in(tmp_path, sources) as runs:
-        nodes = runs.hosted({"first": CURRENT, version: version}, maker=version, codec=codec)
+        nodes = runs.hosted({"first": CURRENT, version: version}, maker=version, options=options)
     manifest = Manifest.load(tmp_path / "host/run.toml")
     assert codec in (None, manifest.codec.name)
     rules = manifest.round

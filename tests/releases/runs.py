@@ -203,11 +203,9 @@ class Runs(Driver):
         self.json("export", "export", "archive", "-o", "model")
         return nodes
 
-    def hosted(self, versions, maker=None, codec=None):
+    def hosted(self, versions, maker=None, options=()):
         """Train a run of ``atoll host`` with one node of each version, extend it, and return the nodes."""
-        plan = ("--data", f"{HERE}/sums.jsonl")
-        if codec is not None:
-            plan += ("--codec", codec)
+        plan = ("--data", f"{HERE}/sums.jsonl", *options)
         host, address = self.host("--no-observer", maker=maker, plan=plan)
         nodes = [self.join("node", name, address, version=version, data=()) for name, version in versions.items()]
         reach([host, *nodes], ROUNDS, phase=0)
@@ -597,6 +595,7 @@ class Runs(Driver):
         self.stop("a host", host)
         plan = (*SMALL, "--gpu", "cpu", "--nodes", 2, "--name", "next", "--data", f"{HERE}/sums.jsonl", *both)
         plan += ("--tokens", ROUNDS * 2 * 5 * 2 * 32, "--anchor-every", 1)
+        plan += ("--set=protocol=11",)  # Otherwise, followers of 0.10.0 wait until they are updated.
         host = self.start("next", "host", "--after", f"{HERE}/host", "--state", f"{HERE}/next", *plan, "--json")
         final = host.wait_for("digest", 3 * START, outer_step=ROUNDS)["digest"]
         self.outputs["host --after"].append(json.loads(host.out.read_text()))

@@ -1,11 +1,13 @@
-"""``python -m tests.support.lazy_node node ADDRESS ...`` is a node that trains on an eighth of the rows that it claims.
+"""``python -m tests.support.lazy_node node ADDRESS ...`` is a node that trains on other rows than it claims.
 
-Its batch must have eight rows or more. This file also runs its trainer.
+Its gradients are real, so only the specific test of an audit can tell. This file also runs its trainer.
 """
 
 import sys
 
 AS_TRAINER = "--as-trainer"
+FAR = 10**9
+"""The distance from a claimed row to the trained one, which no lease reaches."""
 
 
 def run_node():
@@ -28,7 +30,7 @@ def run_trainer():
     from atoll.node.training.learner import Learner
 
     step = Learner.step
-    Learner.step = lambda learner, units, *arguments, **options: step(learner, units[::8], *arguments, **options)
+    Learner.step = lambda learner, units, *arguments, **options: step(learner, units + FAR, *arguments, **options)
     sys.argv.remove(AS_TRAINER)
     main()
 

@@ -177,8 +177,9 @@ def test_a_run_finishes_through_one_port_of_nginx(world, monkeypatch):
 
 def test_nginx_keeps_the_connection_of_a_node_that_waits_or_is_paused(world, monkeypatch):
     def ended_connections():
-        """nginx logs a WebSocket when it ends."""
-        return (world.homes.folder / "access.log").read_text().count('" 101 ')
+        """nginx logs a WebSocket when it ends. Those from the server's own home do not count."""
+        lines = (world.homes.folder / "access.log").read_text().splitlines()
+        return sum('" 101 ' in line and line.split()[0] == world.homes.addresses[FRIEND] for line in lines)
 
     world.homes.start_proxy(ORGANISER)
     monkeypatch.setenv("SSL_CERT_FILE", str(world.homes.folder / "certificate.pem"))

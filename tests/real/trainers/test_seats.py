@@ -89,7 +89,9 @@ def test_a_lora_node_takes_over_the_batch_of_one_that_leaves(tmp_path, monkeypat
         assert leaves.ended(LEAVE) == 0
         step = stays.next("commit")["outer_step"]
         before, after = (stays.wait_for("commit", outer_step=step + later) for later in (3, 6))
-        assert shared["batch"] < 0.8 * manifest.batch <= after["batch"]
+        alone = [event["batch"] for event in stays.all("commit") if event["outer_step"] > step]
+        # A single round can have a smaller batch, to make up for the extra steps of the one before it.
+        assert shared["batch"] < 0.8 * manifest.batch <= max(alone)
         assert after["tokens"] - before["tokens"] == pytest.approx(3 * manifest.round_tokens, rel=0.3)
         assert disagreements([stays, leaves]) == []
         losses = [event["loss"] for event in stays.all("progress") if event["loss"] is not None]
