@@ -68,7 +68,7 @@ def test_a_trainer_takes_its_share_on_average_also_after_a_restart():
 def test_a_lora_node_takes_over_the_batch_of_one_that_leaves(tmp_path, monkeypatch):
     monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
     model = {"source": "hf", "name": str(tiny_models.write_model(tmp_path / "model", "llama")), "context": 16}
-    rules = {"nodes": 2, "quorum": 1, "inner_steps": 30, "silence": silence()}
+    rules = {"nodes": 2, "quorum": 1, "inner_steps": 150, "silence": silence()}
     manifest = new_manifest(
         "lora",
         data=tiny_models.write_corpus(tmp_path / "text"),
@@ -88,10 +88,15 @@ def test_a_lora_node_takes_over_the_batch_of_one_that_leaves(tmp_path, monkeypat
         leaves.signal(signal.SIGTERM)
         assert leaves.ended(LEAVE) == 0
         step = stays.next("commit")["outer_step"]
-        before, after = (stays.wait_for("commit", outer_step=step + later) for later in (3, 6))
-        alone = [event["batch"] for event in stays.all("commit") if event["outer_step"] > step]
-        # A single round can have a smaller batch, to make up for the extra steps of the one before it.
-        assert shared["batch"] < 0.8 * manifest.batch <= max(alone)
+
+        def whole_batches():
+            """Smaller ones come first, to make up for the steps that the node took until it could commit alone."""
+            later = [event for event in stays.all("commit") if event["outer_step"] > step + 1]
+            return [event for event in later if event["batch"] >= 0.8 * manifest.batch]
+
+        assert shared["batch"] < 0.8 * manifest.batch
+        before = stays.wait("the whole batch", whole_batches)[0]
+        after = stays.wait_for("commit", outer_step=before["outer_step"] + 3)
         assert after["tokens"] - before["tokens"] == pytest.approx(3 * manifest.round_tokens, rel=0.3)
         assert disagreements([stays, leaves]) == []
         losses = [event["loss"] for event in stays.all("progress") if event["loss"] is not None]
