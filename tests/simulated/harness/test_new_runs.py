@@ -26,6 +26,7 @@ def test_the_manifest_is_that_of_atoll_host_apart_from_the_initial_weights(tmp_p
     words = [f"--set={word}" for word in options.pop("settings")] + [f"--data={options.pop('data')[0]}"]
     words += [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
     words += ["--state", str(tmp_path / "host"), "--public-name", "127.0.0.1", "--skip-check", "--service", "systemd"]
+    words.append("--no-auto-tune")  # The simulated swarm has no server that could tune it.
     subprocess.run([sys.executable, "-m", "atoll", "host", *words], check=True, cwd=tmp_path, timeout=200)
     (path,) = (tmp_path / "host").glob("*.toml")
     hosted = Manifest.load(path)

@@ -56,9 +56,11 @@ def test_a_plain_round_costs_what_a_butterfly_all_reduce_sends(plan):
 
 
 @pytest.mark.slow
-def test_fast_links_need_no_lossy_setting_and_slow_ones_are_named(plan):
-    fast = plan(HOME.replace("20Mbit", "10Gbit").replace("100Mbit", "10Gbit"))["settings"]
-    assert (fast["codec"], fast["fragments"]) == ("int4", 1)  # It has practically the loss of int8.
+def test_fast_links_cost_no_loss_and_slow_ones_are_named(plan):
+    options = HOME.replace("20Mbit", "10Gbit").replace("100Mbit", "10Gbit")
+    fast, fine = plan(options), plan(f"{options} --codec int4")  # int4 has practically the loss of int8.
+    assert fast["settings"]["fragments"] == 1
+    assert fast["worth"]["loss_cost"] <= fine["worth"]["loss_cost"]
     slow = plan(HOME.replace("20Mbit", "100kbit"))
     assert slow["utilisation"] / slow["stretch"] < 0.95
     assert slow["bottleneck"] == "upload"

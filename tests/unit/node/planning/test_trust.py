@@ -71,7 +71,7 @@ def test_a_lora_run_that_four_bits_would_keep_whole_says_so():
     ("options", "remedy"),
     [
         (
-            {"preset": "60m", "nodes": 8, "gpu": "h100", "up": "1Mbit", "relay_rate": "100Mbit", "tokens": 10**10},
+            {"preset": "60m", "nodes": 8, "gpu": "h100", "up": "1Mbit", "relay_rate": "30Mbit", "tokens": 10**10},
             "--relay-rate too",
         ),
         ({"preset": "60m", "nodes": 100, "gpu": "h100", "up": "1Mbit", "mfu": MFU, "tokens": 10**9}, "fewer --nodes"),
