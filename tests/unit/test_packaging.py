@@ -334,6 +334,22 @@ def test_ci_ends_with_the_tests_that_failed_in_this_run(tmp_path: Path) -> None:
     ]
 
 
+@checkout
+def test_ci_installs_the_packages_of_the_long_tests_where_no_other_step_runs(tmp_path: Path) -> None:
+    (tmp_path / ".ci").mkdir()
+    shutil.copy(TREE / ".ci" / "run", tmp_path / ".ci")
+    for name, text in {"make": 'echo "$@" >>calls', ".ci/install_programs": ":"}.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    environment = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"}
+
+    subprocess.run(["bash", tmp_path / ".ci" / "run", "long", "quick", "package"], env=environment, capture_output=True)
+
+    folders = dict(line.split(" VENV=") for line in (tmp_path / "calls").read_text().splitlines())
+    sharing = {call for call, folder in folders.items() if folder == folders["install-long"]}
+    assert sharing == {"install-long", "test-long PARTS=real", "test-long PARTS=other"}
+
+
 HASTY = f"""#!{sys.executable}
 import os, signal, sys
 os.setpgid(0, 0)
