@@ -7,6 +7,7 @@ import runpy
 import sys
 import types
 from importlib.machinery import SourceFileLoader
+from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
 
@@ -69,7 +70,9 @@ def run(words):
     main = sys.modules["__main__"] = types.ModuleType("__main__")
     main.__builtins__ = builtins
     if kind == "-m":
-        __import__(target.partition(".")[0])
+        top = find_spec(target.partition(".")[0])
+        if top is not None and top.submodule_search_locations is not None:  # A plain module would run twice.
+            __import__(top.name)
         if not hasattr(sys.modules.get(target), "__path__"):
             sys.modules.pop(target, None)  # runpy would warn that it is loaded already.
         runpy._run_module_as_main(target)

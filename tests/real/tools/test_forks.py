@@ -88,6 +88,23 @@ def test_a_fork_ends_like_a_new_program(code, expected, words):
     assert words in done.stderr
 
 
+@pytest.mark.parametrize("target", ["plain", "package", "package.inner", "missing"])
+def test_a_module_runs_in_a_fork_as_in_a_new_program(tmp_path, target):
+    (tmp_path / "package").mkdir()
+    for name in ("plain", "package/__init__", "package/__main__", "package/inner"):
+        (tmp_path / f"{name}.py").write_text(f"import sys; print(__name__); print({IS_FORK}, file=sys.stderr)")
+
+    def run():
+        return subprocess.run([sys.executable, "-m", target], cwd=tmp_path, capture_output=True, text=True)
+
+    fork = run()
+    with cold_starts():
+        cold = run()
+    assert (fork.returncode, fork.stdout) == (cold.returncode, cold.stdout)
+    assert fork.stderr == cold.stderr.replace("False", "True")
+    assert "False" not in fork.stderr
+
+
 def test_the_child_of_a_fork_is_a_fork_and_dies_with_it():
     child = (
         "import os, time; from atoll.protocol.base.child_process import die_with_parent; die_with_parent(); "
