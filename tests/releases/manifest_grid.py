@@ -4,7 +4,7 @@
 
 The defaults of new runs may change, but not what a case means. So every command is limited to a released protocol,
 and a plan names the settings that its search would choose. If a new default changes a case, add the option that asks
-for the old behaviour to :data:`LIMIT`, :data:`SEARCHED` or :data:`OLD_SETTINGS`, and keep the recorded file.
+for the old behaviour to :data:`LIMIT`, :data:`SEARCHED` or an ``OLD_`` constant, and keep the recorded file.
 """
 
 from __future__ import annotations
@@ -30,6 +30,8 @@ SEARCHED = (
 """Put before the options of every plan, which take precedence."""
 OLD_EPOCHS = "--epochs 3"
 """Added to every command that fine-tunes without a length, because few examples now get more epochs."""
+OLD_REHEARSAL = "--rehearse 25%"
+"""Added to the LoRA runs of 0.8.0 and 0.9.0 that name no share, because new runs rehearse less."""
 OLD_SETTINGS = {"round": {"strict": False}}
 """Added to the ``settings`` of every call of ``create_run``."""
 
@@ -218,6 +220,8 @@ def _drafted(case):
         words += LIMIT.split()
     if "--model base" in case and not {"--epochs", "--tokens", "--rounds"} & set(words):
         words += OLD_EPOCHS.split()
+    if re.search(r"--protocol (9|10) --lora", case) and "--rehearse" not in words:
+        words += OLD_REHEARSAL.split()
     if code := run([*words, "-o", "run.toml", "--force"]):
         return {"refused": code}
     left_open = sorted(map(".".join, automatic(tomllib.loads(Path("run.toml").read_text()))))
