@@ -200,7 +200,7 @@ SLOWNESS = {scaled(1)}
 print("returned", bench.main() or 0)
 """
     done = subprocess.run(
-        [sys.executable, "-c", script, *words, *options.split()],
+        [sys.executable, "-c", script, *words, *shlex.split(options)],
         cwd=ROOT,
         capture_output=True,
         text=True,

@@ -14,7 +14,7 @@ from blake3 import blake3
 
 from atoll.protocol.audit.auditor import Auditor
 from atoll.protocol.base.disk import MemoryDisk
-from atoll.protocol.base.errors import Removed
+from atoll.protocol.base.errors import Removed, RunOver
 from atoll.protocol.joining.joined_run import Application, join_run
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.counting.work import credited
@@ -113,6 +113,9 @@ class AuditedSwarm(Swarm):
             except Removed as error:
                 self.removals[name] = error
                 await asyncio.Event().wait()
+            except RunOver:
+                assert self.has_ended, f"{name} was sent away from a run that goes on"
+                await asyncio.Event().wait()
             self.keepers[name] = run.audits
             self.auditors[name] = Auditor(run.audits, self.prober, self._credited)
             yield
@@ -210,10 +213,14 @@ class AuditedSwarm(Swarm):
     def verdicts(self, name):
         return [audit["outcome"] for audit in self.audits if audit["name"] == name]
 
+    @property
+    def has_ended(self):
+        return self.best.outer_step >= self.manifest.outer_steps
+
     async def until(self, condition, within=float("inf")):
         """Wait until ``condition()`` holds or the run has ended, and return whether it holds."""
         ends = self.network.loop.time() + within
-        while not condition() and self.best.outer_step < self.manifest.outer_steps:
+        while not condition() and not self.has_ended:
             assert self.network.loop.time() < ends, f"nothing came of it in {within:g} s"
             await asyncio.sleep(1.0)
         return bool(condition())
