@@ -126,7 +126,7 @@ def main() -> None:
     run = Run(settings["nodes"], settings["fragments"], rows, *times, args.z)
     print(f"{run.members} members with {rows:,} rows in a round of {seconds / 60:.0f} minutes")
     random = np.random.default_rng(0)
-    for name, is_newcomer in ("a newcomer is trusted", True), ("a member that stops training is named", False):
+    for name, is_newcomer in ("a newcomer is trusted", True), ("a member that stops training is flagged", False):
         rounds = [Audits(run, random, is_newcomer).rounds_to_verdict() for _ in range(args.trials)]
         median, late = np.quantile(rounds, [0.5, 0.9]) * seconds / 3600
         print(f"{name} after {median:.1f} hours, and within {late:.1f} in nine of ten trials")

@@ -120,7 +120,7 @@ TINY = {
     "step.passes padding": ("--family lfm2 --steps 1", "bench.CONTEXT = 128"),
     "utilisation": ("--seconds 8 --peers 2 --preset demo --steps 8 --fragments 2 --overlap 2 --congestion reno", ""),
     "homes": ("--nodes 3 --ports 0 --preset demo --rounds 1", "bench.SETTLING = bench.EARNING = 1"),
-    "verdicts": ("--row 1 --look 1 --trials 2 -- --preset 10m --nodes 3 --days 1", ""),
+    "verdicts": ("", "sys.argv[1:1] = ['--trials', '2']"),  # The command ends with the options of a plan.
     "volunteers.by_date": ("--planned 2 --steps 20 --seeds 1 --jobs 1 --cases self-tuned replanned", ""),
     "volunteers.crowd": ("--tokens 15000 --seeds 1 --cases 3 attacked", ""),
     "volunteers.goodput": (
