@@ -47,8 +47,8 @@ class TokenRecord(msgspec.Struct):
     """The tokens that each quarter of an hour has brought in the last three weeks, over all phases."""
 
     slots: dict[int, Annotated[float, msgspec.Meta(ge=0, le=1e30)]] = {}
-    """By Unix time divided by :data:`.hours.SLOT`. The time before the first commit, the owner's pauses and the
-    server's outages are missing, because they say nothing about the volunteers."""
+    """By Unix time divided by :data:`.hours.SLOT`. The time before the first commit, the owner's pauses, the
+    rounds that changes cost and the server's outages are missing, because they say nothing about the volunteers."""
     tokens: int = 0
     committed_at: _Time = 0.0
     """The run's tokens and the Unix time at its newest commit."""
@@ -67,7 +67,7 @@ class TokenRecord(msgspec.Struct):
             now: The Unix time.
             tokens: The run's tokens in all.
             committed_at: The Unix time of the commit, if there is one.
-            is_running: False while the run is paused, stopped or finished.
+            is_running: False while the run is paused, stopped or finished, and when its settings have just changed.
             has_quorum: Whether enough nodes for a round are present.
         """
         is_new_slot = now // SLOT != self.noted_at // SLOT
@@ -94,12 +94,17 @@ class TokenRecord(msgspec.Struct):
         spans = [(start, min(stop, end)) for start, stop in self.attended if start < min(stop, end)] or [(end - 1, end)]
         self.attended = [(max(start, end), stop) for start, stop in self.attended if stop > end]
         self.interval = sum(stop - start for start, stop in spans)
+        is_interrupted = self.committed_at < self.watched_since
         first = max(int(self.committed_at // SLOT), math.ceil(self.watched_since / SLOT))
         for slot in range(first, int(end // SLOT) + 1)[-KEPT_SLOTS:]:
             seconds = sum(max(min(stop, (slot + 1) * SLOT) - max(start, slot * SLOT), 0.0) for start, stop in spans)
-            if seconds and self.committed_at < self.watched_since:
+            if seconds and is_interrupted:
                 continue  # The tokens may be those of days.
             self.slots[slot] = self.slots.get(slot, 0.0) + tokens * seconds / self.interval
+        if is_interrupted:
+            # The slots at both ends have only a part of their tokens, which would look like a smaller crowd.
+            self.slots.pop(int(self.committed_at // SLOT), None)
+            self.watched_since = max(self.watched_since, end)
 
 
 def has_attendance(folder: Path) -> bool:

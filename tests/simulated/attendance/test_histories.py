@@ -22,6 +22,12 @@ def test_a_regular_history_meets_its_targets(tmp_path, name):
 
 
 @pytest.mark.slow
+def test_the_round_that_a_change_costs_causes_no_further_change(tmp_path):
+    """Here a round is a tenth of an evening."""
+    assert len(follow(CASES["1b-evenings"], tmp_path).changes) <= 3
+
+
+@pytest.mark.slow
 def test_a_smaller_crowd_at_night_takes_no_seats_away(tmp_path):
     outcome = follow(replace(CASES["crowd-by-day"], days=4), tmp_path)
     assert outcome.seats == sorted(outcome.seats)

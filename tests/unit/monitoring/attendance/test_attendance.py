@@ -114,6 +114,23 @@ def test_outages_and_pauses_say_nothing_about_the_volunteers(condition):
     assert hours_on(Attendance(record), 5) == pytest.approx(24, rel=0.02)
 
 
+@pytest.mark.parametrize("minutes", [2, 28])
+def test_a_break_within_a_quarter_of_an_hour_leaves_no_partial_count(minutes):
+    record = TokenRecord()
+    tokens = trained = 0
+    committed_at = None
+    for minute in range(1, 600):
+        now = MONDAY + 60 * minute
+        is_running = minute != 307
+        trained = trained + 1 if is_running else 0  # The break costs the round in flight.
+        if trained == minutes:
+            tokens, trained, committed_at = tokens + minutes, 0, now
+        record.note(now, tokens, committed_at, is_running=is_running, has_quorum=True)
+    *complete, _ = record.slots.values()
+    assert len(complete) > 30
+    assert complete == pytest.approx([15] * len(complete))
+
+
 def test_a_server_that_is_off_each_night_expects_nothing_then():
     assert 4 < hours_on(Attendance(recorded(4, evenings, is_watched=evenings)), 5) <= 5
 
