@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from statistics import fmean
 
 import pytest
 
@@ -345,7 +346,7 @@ def test_audits_keep_to_their_share_and_leave_the_rounds_as_they_are():
     "conduct",
     [
         conduct if conduct == "shuffled gradients" else pytest.param(conduct, marks=pytest.mark.long)
-        for conduct in (*CONDUCTS, "lazy, 8 times")
+        for conduct in (*CONDUCTS, "lazy, 32 times")
     ],
 )
 def test_with_the_real_learner_only_the_cheat_is_named(tmp_path, conduct):
@@ -354,3 +355,15 @@ def test_with_the_real_learner_only_the_cheat_is_named(tmp_path, conduct):
     play(swarm, swarm.until(swarm.failing, 6000))
     assert swarm.failing() == {"p0"}
     assert all(credit_of(swarm, name) == 1 for name in swarm.records().keys() - {"p0"})
+
+
+@pytest.mark.long
+def test_an_eighth_of_the_work_shows_in_the_scores(tmp_path):
+    """Its z is about the highest that counts against a member, so chance decides whether it is flagged."""
+    toy = Toy(tmp_path, nodes=4, rounds=60)
+    swarm = swarm_of({"p0": "lazy, 8 times"}, toy=toy, steps={}, log=False, probe_time=AuditedSwarm.probe_time)
+    play(swarm, swarm.until(swarm.failing, 6000))
+    lazy, *honest = (fmean(audit["score"] for audit in swarm.audits if audit["name"] == name) for name in MEMBERS)
+    assert lazy < 0.4
+    assert min(honest) > 0.8
+    assert swarm.failing() <= {"p0"}

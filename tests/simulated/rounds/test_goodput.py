@@ -173,7 +173,8 @@ def test_an_unmeasured_slow_leader_holds_up_only_the_first_round(monkeypatch):
 def test_a_reducer_states_a_downlink_that_has_held_up_one_round(megabits):
     cards = [USUAL] * 5 + [replace(USUAL, down=megabits * MBIT)]
     remarks, seals, seconds = first_rounds(cards, has_helper=False, rounds=6)
-    assert remarks == []
+    # One clipped contribution is already 3 % of so short a budget.
+    assert [text for text in remarks if "budget" not in text] == []
     slow = seals[1].members[5]
     assert slow.download / slow.upload == pytest.approx(megabits / 100, rel=0.25)
     assert median(seconds[1:]) < seconds[0] / 2
