@@ -146,9 +146,9 @@ class LearningRun(SteeredRun):
 
     async def _follow(self, name, transport):
         signer, disks = FastSigner(transport.peer_id), Subfolders(self.disks[name])
-        if not self.manifest.access.steerable:
-            return await self._train(name, None, disks, self.log.newest, transport)
         async with self.join(name, transport, disks) as run:
+            if not self.manifest.access.steerable:
+                return await self._train(name, None, disks, self.log.newest, transport)
             follower = PhaseFollower(run.gossip, signer, disks, initial=lambda chain: spec_in(chain).initial())
             return await follower.run(partial(self._train, name, follower, disks))
 
