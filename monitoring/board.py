@@ -176,8 +176,8 @@ class Board:
             return  # The peer has restarted, and has not heard of the newest phase again.
         self.run = update.run or self.run
         self._audits = update.audits
-        is_changed = self.history.follow(update.phases)
-        if is_changed:
+        if self.history.follow(update.phases):
+            self._recorder.note_change(self._updated)
             self._restore_pace()
             self._recent.clear()
             self._reports = {key: one for key, one in self._reports.items() if self._is_stored(*key)}
@@ -200,7 +200,7 @@ class Board:
             best = max(update.peers, key=lambda peer: (peer.weight, peer.outer_step))
             if best.outer_step and (not self._pace or best.weight >= self._pace[-1].tokens):
                 self._advance(_Step(self._clock(), best.outer_step, best.weight))
-        self._record_tokens(is_changed=is_changed)
+        self._record_tokens()
         self.history.name_contributors((peer.peer, peer.name) for peer in update.peers)
         if ratios := [peer.tokens_per_sample for peer in update.peers if peer.tokens_per_sample]:
             self.history.tokens_per_sample = statistics.median(ratios)
@@ -227,10 +227,9 @@ class Board:
     def _last_step(self) -> _Step:
         return self._pace[-1] if self._pace else _Step(self._started, 0, 0)
 
-    def _record_tokens(self, *, is_changed: bool) -> None:
+    def _record_tokens(self) -> None:
         last = self._last_step
-        # A change costs the round in flight. If that counted, the server would cut the budget after raising it.
-        is_running = self._halt is None and not is_changed and last.outer_step < self.run.outer_steps
+        is_running = self._halt is None and last.outer_step < self.run.outer_steps
         nodes = sum(peer.state in LIVE and not peer.is_observer for peer in self._peers)
         self._recorder.note(
             self._updated,

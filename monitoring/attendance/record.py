@@ -59,6 +59,8 @@ class TokenRecord(msgspec.Struct):
     noted_at: _Time = 0.0
     watched_since: _Time = 0.0
     """The Unix time since which the run has been running and watched without a break."""
+    changed_at: _Time = 0.0
+    """The Unix time of the last change of the run's settings."""
 
     def note(self, now: float, tokens: int, committed_at: float | None, *, is_running: bool, has_quorum: bool) -> bool:
         """Note the newest commit, also if it is the same as before. Return whether it is time to save the record.
@@ -67,7 +69,7 @@ class TokenRecord(msgspec.Struct):
             now: The Unix time.
             tokens: The run's tokens in all.
             committed_at: The Unix time of the commit, if there is one.
-            is_running: False while the run is paused, stopped or finished, and when its settings have just changed.
+            is_running: False while the run is paused, stopped or finished.
             has_quorum: Whether enough nodes for a round are present.
         """
         is_new_slot = now // SLOT != self.noted_at // SLOT
@@ -94,15 +96,17 @@ class TokenRecord(msgspec.Struct):
         spans = [(start, min(stop, end)) for start, stop in self.attended if start < min(stop, end)] or [(end - 1, end)]
         self.attended = [(max(start, end), stop) for start, stop in self.attended if stop > end]
         self.interval = sum(stop - start for start, stop in spans)
-        is_interrupted = self.committed_at < self.watched_since
+        has_lost_round = self.committed_at < self.changed_at
         first = max(int(self.committed_at // SLOT), math.ceil(self.watched_since / SLOT))
         for slot in range(first, int(end // SLOT) + 1)[-KEPT_SLOTS:]:
             seconds = sum(max(min(stop, (slot + 1) * SLOT) - max(start, slot * SLOT), 0.0) for start, stop in spans)
-            if seconds and is_interrupted:
+            if seconds and self.committed_at < self.watched_since:
                 continue  # The tokens may be those of days.
+            if seconds and has_lost_round:
+                continue  # It would look like a smaller crowd.
             self.slots[slot] = self.slots.get(slot, 0.0) + tokens * seconds / self.interval
-        if is_interrupted:
-            # The slots at both ends have only a part of their tokens, which would look like a smaller crowd.
+        if has_lost_round:
+            # So would the slots at both ends, which have only a part of their tokens.
             self.slots.pop(int(self.committed_at // SLOT), None)
             self.watched_since = max(self.watched_since, end)
 

@@ -26,6 +26,10 @@ class Recorder:
         if is_due and self._folder is not None:
             write_record(self._folder, self._record)
 
+    def note_change(self, now: float) -> None:
+        """Note that the run's settings have changed, which costs the round in flight."""
+        self._record.changed_at = now
+
     def attendance(self, hours: str, speed: float | None) -> Attendance:
         """Return the forecast. ``speed`` is that of the recent rounds, which counts until a whole day is recorded."""
         if len(self._record.slots) > DAY_SLOTS:

@@ -15,7 +15,7 @@ DAY = 24 * HOUR
 MONDAY = datetime.fromisoformat("2027-01-04T00:00Z").timestamp()
 
 
-def recorded(days, speed_at, is_watched=lambda day: True, is_running=lambda day: True):
+def recorded(days, speed_at, is_watched=lambda day: True, is_running=lambda day: True, changed_on=None):
     record = TokenRecord()
     tokens = 0
     committed_at = None
@@ -25,6 +25,8 @@ def recorded(days, speed_at, is_watched=lambda day: True, is_running=lambda day:
         if speed_at(day) and is_running(day):
             tokens += 900 * speed_at(day)
             committed_at = now
+        if day == changed_on:
+            record.changed_at = now
         if is_watched(day):
             record.note(now, tokens, committed_at, is_running=is_running(day), has_quorum=bool(speed_at(day)))
     return record
@@ -115,20 +117,27 @@ def test_outages_and_pauses_say_nothing_about_the_volunteers(condition):
 
 
 @pytest.mark.parametrize("minutes", [2, 28])
-def test_a_break_within_a_quarter_of_an_hour_leaves_no_partial_count(minutes):
+def test_a_change_leaves_no_partial_count(minutes):
     record = TokenRecord()
     tokens = trained = 0
     committed_at = None
     for minute in range(1, 600):
         now = MONDAY + 60 * minute
-        is_running = minute != 307
-        trained = trained + 1 if is_running else 0  # The break costs the round in flight.
+        trained += 1
+        if minute == 307:
+            record.changed_at, trained = now, 0  # The round in flight is lost.
         if trained == minutes:
             tokens, trained, committed_at = tokens + minutes, 0, now
-        record.note(now, tokens, committed_at, is_running=is_running, has_quorum=True)
+        record.note(now, tokens, committed_at, is_running=True, has_quorum=True)
     *complete, _ = record.slots.values()
     assert len(complete) > 30
     assert complete == pytest.approx([15] * len(complete))
+
+
+@pytest.mark.parametrize("hour", [3, 17, 18])
+def test_a_change_leaves_the_night_before_it_in_the_record(hour):
+    attendance = Attendance(recorded(2, evenings, changed_on=(24 + hour) / 24))
+    assert hours_on(attendance, 5) == pytest.approx(5, rel=0.06)
 
 
 def test_a_server_that_is_off_each_night_expects_nothing_then():
