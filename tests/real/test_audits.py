@@ -97,7 +97,9 @@ def test_a_node_that_a_later_phase_names_audits_and_trains_on(tmp_path, rules):
 
         assert noisy.ended(2 * START) == Removed.exit_code
         auditor.wait("a pass of the honest node", lambda: "passed" in verdicts(auditor, honest))
-        assert "failed" not in verdicts(auditor, honest)
+        # A single look at a fragment of so small a model can miss honest work, which must cost its member nothing.
+        records = {signed.subject: signed.record for signed in AuditBook.read(auditor.state).all()}
+        assert not records[honest.peer].has_lost_credit
         since = auditor.last("audit")["t"]
         auditor.wait(
             "a contribution of its own",

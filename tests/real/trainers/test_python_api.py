@@ -248,7 +248,9 @@ def test_a_loop_can_leave_and_rejoin_and_the_commands_work_on_its_run(lab, monke
 
         started = script.below()
         os.killpg(script.pid, signal.SIGINT)
-        assert script.ended(START) == -signal.SIGINT
+        # Python ends with 1 if a namedtuple is defined during its exit. That happens when torch finds tabulate.
+        assert script.ended(START) in (-signal.SIGINT, 1)
+        assert script.err.read_text().endswith("\nKeyboardInterrupt\n")
         assert script.last("exit")["code"] == 0
         until("the script's processes end", lambda: not any(map(leaks.alive, started)), 10)
 
