@@ -12,7 +12,7 @@ import msgspec
 
 from atoll.protocol.base.disk import replace_file
 
-from .hours import SLOT, WEEK_SLOTS
+from .hours import DAY_SLOTS, SLOT, WEEK_SLOTS
 
 RECORD_FILE = "attendance.json"
 DATE_FILE = "date.json"
@@ -96,19 +96,27 @@ class TokenRecord(msgspec.Struct):
         spans = [(start, min(stop, end)) for start, stop in self.attended if start < min(stop, end)] or [(end - 1, end)]
         self.attended = [(max(start, end), stop) for start, stop in self.attended if stop > end]
         self.interval = sum(stop - start for start, stop in spans)
-        has_lost_round = self.committed_at < self.changed_at
         first = max(int(self.committed_at // SLOT), math.ceil(self.watched_since / SLOT))
         for slot in range(first, int(end // SLOT) + 1)[-KEPT_SLOTS:]:
             seconds = sum(max(min(stop, (slot + 1) * SLOT) - max(start, slot * SLOT), 0.0) for start, stop in spans)
             if seconds and self.committed_at < self.watched_since:
                 continue  # The tokens may be those of days.
-            if seconds and has_lost_round:
-                continue  # It would look like a smaller crowd.
+            if seconds and self._may_omit(slot):
+                continue
             self.slots[slot] = self.slots.get(slot, 0.0) + tokens * seconds / self.interval
-        if has_lost_round:
-            # So would the slots at both ends, which have only a part of their tokens.
-            self.slots.pop(int(self.committed_at // SLOT), None)
+        # The slots at both ends would have only a part of their tokens.
+        if self._may_omit(begun := int(self.committed_at // SLOT)):
+            self.slots.pop(begun, None)
+        if self._may_omit(int(end // SLOT)):
             self.watched_since = max(self.watched_since, end)
+
+    def _may_omit(self, slot: int) -> bool:
+        """Return whether a change has cost a round since the last commit, and the last week can stand in for a slot.
+
+        The lost round would look like a smaller crowd, but a time that no day has recorded would look idle.
+        """
+        earlier_days = range(slot - WEEK_SLOTS, slot, DAY_SLOTS)
+        return self.committed_at < self.changed_at and any(earlier in self.slots for earlier in earlier_days)
 
 
 def has_attendance(folder: Path) -> bool:

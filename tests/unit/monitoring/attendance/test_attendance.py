@@ -116,22 +116,32 @@ def test_outages_and_pauses_say_nothing_about_the_volunteers(condition):
     assert hours_on(Attendance(record), 5) == pytest.approx(24, rel=0.02)
 
 
-@pytest.mark.parametrize("minutes", [2, 28])
-def test_a_change_leaves_no_partial_count(minutes):
+def with_changes(days, round_minutes, is_changed):
+    """Return the record of a run that trains a token in each minute. A change loses the round in flight."""
     record = TokenRecord()
     tokens = trained = 0
     committed_at = None
-    for minute in range(1, 600):
+    for minute in range(1, days * 1440):
         now = MONDAY + 60 * minute
         trained += 1
-        if minute == 307:
-            record.changed_at, trained = now, 0  # The round in flight is lost.
-        if trained == minutes:
-            tokens, trained, committed_at = tokens + minutes, 0, now
+        if is_changed(minute):
+            record.changed_at, trained = now, 0
+        if trained == round_minutes:
+            tokens, trained, committed_at = tokens + round_minutes, 0, now
         record.note(now, tokens, committed_at, is_running=True, has_quorum=True)
-    *complete, _ = record.slots.values()
-    assert len(complete) > 30
+    return record
+
+
+@pytest.mark.parametrize("round_minutes", [2, 28])
+def test_a_change_leaves_no_partial_count(round_minutes):
+    *complete, _ = with_changes(2, round_minutes, lambda minute: minute == 1747).slots.values()
+    assert len(complete) > 180
     assert complete == pytest.approx([15] * len(complete))
+
+
+def test_a_time_with_a_change_on_every_day_is_not_idle():
+    attendance = Attendance(with_changes(6, 120, lambda minute: minute % 1440 == 1207))
+    assert attendance.usual_seconds(MONDAY + 7 * DAY, MONDAY + 8 * DAY) == DAY
 
 
 @pytest.mark.parametrize("hour", [3, 17, 18])
