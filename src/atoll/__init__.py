@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from .node.api.trainer import TrainerCallback
     from .protocol.base.errors import AtollError
 
-__version__ = "0.11.0"
+__version__ = "0.12.0"
 __all__ = [
     "AtollError",
     "Change",
