@@ -1,9 +1,11 @@
-# The bootstrap server of a public run: it archives the run, relays for nodes behind NAT, and serves the web page.
+# The bootstrap server of a run: it archives the run, relays for nodes behind NAT, and serves the web page.
 # `atoll host --service compose` writes a file that needs no setup. With this one and a run on local files, copy those
 # next to run.toml, and add --share-data and /etc/atoll/NAME to `command`.
 #
 #   ATOLL_RUN=/srv/run ATOLL_HOST=run.example.org docker compose -f docker/compose.server.yml up -d --build
-#   docker compose -f docker/compose.server.yml exec bootstrap cat /state/address
+#   docker compose -f docker/compose.server.yml exec bootstrap cat /state/invitation
+#
+# The second command prints what admits volunteers to a private run. An open run has /state/address instead.
 #
 # Set these in the environment or in the file docker/.env, which later commands read too:
 #   ATOLL_RUN            absolute path of the folder with the signed run.toml and its run.files; keep your key elsewhere
@@ -17,7 +19,34 @@
 name: atoll-server
 
 services:
+  # Only the organiser can read run.files, so root copies the run for the server's unprivileged user.
+  copy-run:
+    image: atoll:local
+    pull_policy: never
+    user: root
+    network_mode: none
+    read_only: true
+    entrypoint:
+      - sh
+      - -ec
+      - |
+        mkdir -p /state/run/run.files
+        cp /etc/atoll/run.toml /state/run
+        if [ -d /etc/atoll/run.files ]; then cp -RLup /etc/atoll/run.files /state/run; fi
+        chown -R atoll:atoll /state/run
+    volumes: &volumes
+      # This volume holds the identity in the published address, and the archive. `down --volumes` deletes both.
+      - state:/state
+      - type: bind
+        source: ${ATOLL_RUN:?set ATOLL_RUN to the folder that holds run.toml}
+        target: /etc/atoll
+        read_only: true
+        bind:
+          create_host_path: false
+
   bootstrap:
+    depends_on:
+      copy-run: {condition: service_completed_successfully}
     image: atoll:local
     build:
       context: ..
@@ -41,19 +70,11 @@ services:
     logging:
       driver: local
     environment:
-      ATOLL_MANIFEST: /etc/atoll/run.toml
+      ATOLL_MANIFEST: /state/run/run.toml
       ATOLL_LISTEN: /ip4/0.0.0.0/tcp/31337
       ATOLL_ANNOUNCE: /${ATOLL_HOST_KIND:-dns4}/${ATOLL_HOST:?set ATOLL_HOST to the public name of this server}/tcp/${ATOLL_PORT:-31337}
       ATOLL_ARCHIVE_SIZE: ${ATOLL_ARCHIVE_SIZE:-20GB}
-    volumes:
-      # This volume holds the identity in the published address, and the archive. `down --volumes` deletes both.
-      - state:/state
-      - type: bind
-        source: ${ATOLL_RUN:?set ATOLL_RUN to the folder that holds run.toml}
-        target: /etc/atoll
-        read_only: true
-        bind:
-          create_host_path: false
+    volumes: *volumes
     ports:
       - "${ATOLL_PORT:-31337}:31337"
       - "${ATOLL_HTTP_PUBLISH:-127.0.0.1:8080}:8080"

@@ -76,8 +76,18 @@ make_manifest() {
     # The file gets its final name only after it is signed.
     draft=$state/.manifest.part.toml
     rm -f "$draft"
-    atoll manifest new --name compose --rounds "${ATOLL_ROUNDS:-60}" -o "$draft" >/dev/null
+    # The demo is open only if Compose publishes both of its ports on loopback.
+    case ${ATOLL_PUBLISHED_AT:-} in
+    127.*" "127.*) admit=open ;;
+    *) admit=link ;;
+    esac
+    atoll manifest new --name compose --rounds "${ATOLL_ROUNDS:-60}" --admit "$admit" -o "$draft" >/dev/null
     atoll manifest sign "$draft" --key "$state/owner.key" >/dev/null
+    if [ "$admit" = link ]; then
+        mkdir -p "${ATOLL_MANIFEST%.toml}.files"
+        cp -Rp "${draft%.toml}.files/." "${ATOLL_MANIFEST%.toml}.files"
+        rm -r "${draft%.toml}.files"
+    fi
     mv "$draft" "$ATOLL_MANIFEST"
 }
 

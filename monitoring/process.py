@@ -34,7 +34,7 @@ from .history import History
 from .loggers import Loggers, Notify
 from .results.answers import read_answers
 from .results.publication import read_publication
-from .updates import Lock, Notice, Settings, Update
+from .updates import Lock, Notice, Settings, Unlock, Update
 
 NICENESS = 10
 """The process runs at a low priority, so that training gets the CPU first."""
@@ -100,9 +100,9 @@ async def serve(notify: Notify) -> None:
     board.view()  # Read the stored curves before the first viewer asks.
     async with _page(board, settings.listener, lambda: lock):
         while (line := await lines.readline()).endswith(b"\n"):
-            update = msgspec.json.decode(line, type=Update | Lock)
-            if isinstance(update, Lock):
-                lock = update
+            update = msgspec.json.decode(line, type=Update | Lock | Unlock)
+            if not isinstance(update, Update):
+                lock = update if isinstance(update, Lock) else None
                 continue
             try:
                 board.apply(update)

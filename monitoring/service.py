@@ -31,6 +31,7 @@ from atoll.protocol.rules.phases import Phase
 from atoll.protocol.watch.about import Recruiting
 from atoll.protocol.watch.last_vote import serve_last_vote
 from atoll.protocol.watch.lies import LieRow, earliest, lies_by_peer, read_lies
+from atoll.protocol.watch.link_files import LinkFiles
 from atoll.protocol.watch.link_keeper import LinkKeeper
 from atoll.protocol.watch.outlook import Outlook, ask_outlook, serve_outlook
 from atoll.protocol.watch.page_texts import PageTexts
@@ -40,6 +41,7 @@ from atoll.protocol.wire.address import RunAddress, peer_of
 from atoll.protocol.wire.local_address import listener_of
 from atoll.protocol.wire.messages import Member
 from atoll.protocol.wire.passes import Passes
+from atoll.protocol.wire.private_link import PrivateLink
 from atoll.protocol.wire.succession import read_succession
 from atoll.protocol.wire.ticket import Ticket
 from atoll.protocol.wire.transport import Admission, PeerId
@@ -68,7 +70,7 @@ from .results.trend import decay_of, restart_of
 from .sources import Sources
 from .stored import was_diverged
 from .suspects import removal_of
-from .updates import About, Expiry, Lock, Notice, RelayRow, RunInfo, Settings, Update
+from .updates import About, Expiry, Lock, Notice, RelayRow, RunInfo, Settings, Unlock, Update
 
 SOURCE = "monitor"
 """The ``source`` field of the events that monitoring writes."""
@@ -108,8 +110,15 @@ class Watch:
         self._expiries: list[Expiry] = []
         self._is_host = False
         self._links: LinkKeeper | None = None
+        self.link_changed = asyncio.Event()
+        """It is set when :attr:`link` has changed. The task that publishes the run's address clears it."""
         self._outlook: Outlook | None = None
         """That of the monitor process if the run is hosted from here, and otherwise that of its server."""
+
+    @property
+    def link(self) -> PrivateLink | None:
+        """The run's valid link, once a server is being monitored."""
+        return None if self._links is None else self._links.link
 
     def on_event(self, event: dict[str, Any]) -> None:
         """Take note of one of the peer's own events. Pass this method to its event log as ``echo``."""
@@ -154,7 +163,7 @@ class Watch:
             options.wandb,
             options.notify,
         )
-        supervising = asyncio.create_task(self._supervise(sources, settings, log))
+        supervising = asyncio.create_task(self._supervise(sources, texts, settings, log))
         polling = asyncio.create_task(self._poll(poller, on_update, log))
         asking = asyncio.create_task(self._ask_servers(sources, poller, texts))
         if self.url is not None:
@@ -181,7 +190,7 @@ class Watch:
             return
         await texts.serve(transport, is_watcher)
         if isinstance(transport.admission, TicketAdmission):
-            on_change = partial(self._send_lock, sources)
+            on_change = partial(self._on_new_link, sources, texts)
             self._links = LinkKeeper(transport, transport.admission, manifest, folder, on_change)
             await self._links.serve()
         await serve_disk(transport, folder, round_bytes(manifest), sources.disk_forecast)
@@ -245,12 +254,17 @@ class Watch:
         update.anchor = self._anchored_step(poller.manifest)
         if (relay := self._latest.get(("relay", 0))) is not None:
             update.relay = msgspec.convert(relay, RelayRow)
-        self._send_lock(sources)
+        self._send(self._lock(sources, texts) or Unlock())
         self._send(update)
 
-    def _lock(self, sources: Sources) -> Lock | None:
-        if self._links is None or not self._links.is_private:
+    def _lock(self, sources: Sources, texts: PageTexts) -> Lock | None:
+        """Return what closes a server's page, or None if anybody may see it."""
+        if not sources.is_server or self.url is None:
             return None
+        if self._links is None or not self._links.is_private:
+            manifest = sources.manifest if sources.phases is None else sources.phases.newest.manifest
+            secret = LinkFiles(sources.folder).page_secret(manifest, texts.shown, self.url)
+            return None if secret is None else Lock(secret)
         link = self._links.link
         if link is None:
             return Lock()
@@ -258,10 +272,9 @@ class Watch:
         servers = _granters(address, link.issue.ticket, sources.transport.admission) or address.peers
         return Lock(link.secret, RunAddress(address.run_id, servers, link.invitation(address.run_id)).with_secret())
 
-    def _send_lock(self, sources: Sources) -> None:
-        lock = self._lock(sources)
-        if lock is not None:
-            self._send(lock)
+    def _on_new_link(self, sources: Sources, texts: PageTexts) -> None:
+        self._send(self._lock(sources, texts) or Unlock())
+        self.link_changed.set()
 
     def _describe(self, sources: Sources, manifest: Manifest, texts: PageTexts) -> RunInfo:
         if self._links is None or not self._links.is_private:
@@ -288,7 +301,7 @@ class Watch:
                 log("warning", source=SOURCE, message=f"the monitor failed to poll the run, and will retry: {error!r}")
                 await asyncio.sleep(30.0)
 
-    def _send(self, message: Settings | Update | Lock) -> None:
+    def _send(self, message: Settings | Update | Lock | Unlock) -> None:
         if self._process is not None and self._process.writer.transport.get_write_buffer_size() < MAX_BACKLOG:
             self._process.send(message)
 
@@ -306,12 +319,13 @@ class Watch:
                 return
             await asyncio.wait([supervising], timeout=0.2)
 
-    async def _supervise(self, sources: Sources, settings: Settings, log: Events) -> None:
+    async def _supervise(self, sources: Sources, texts: PageTexts, settings: Settings, log: Events) -> None:
         """Keep a monitor process running until :meth:`_close` has ended it."""
         output = sources.folder / LOG_FILE
 
         async def run_once() -> str | None:
-            current = msgspec.structs.replace(settings, lock=self._lock(sources))  # The link may have been replaced.
+            lock = self._lock(sources, texts)  # The link may have been replaced.
+            current = msgspec.structs.replace(settings, lock=lock)
             try:
                 code, words = await self._run_process(current, output, log)
                 if self._process is None:

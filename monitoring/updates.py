@@ -118,7 +118,11 @@ class Lock(msgspec.Struct, frozen=True, tag=True):
     secret: str | None = None
     """That of the link, or None if no link is valid now."""
     invitation: str | None = None
-    """The address with the link's ticket."""
+    """The address with the link's ticket, or None if the link only opens the page."""
+
+
+class Unlock(msgspec.Struct, frozen=True, tag=True):
+    """Opens the page, as when a run has dropped its access list."""
 
 
 class Settings(msgspec.Struct, frozen=True):

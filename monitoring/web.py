@@ -92,7 +92,8 @@ def create_app(board: Board, lock: Callable[[], Lock | None] = lambda: None) -> 
             raise HTTPException(404)
         if held.secret is None or not re.fullmatch("[0-9a-f]{96}", asked):
             raise _refusal()
-        sealed = seal_answer(held.secret, bytes.fromhex(asked), msgspec.json.encode(page_address(held.invitation)))
+        answer = page_address(held.invitation or board.run.address)
+        sealed = seal_answer(held.secret, bytes.fromhex(asked), msgspec.json.encode(answer))
         if sealed is None:
             raise _refusal()
         return Response(sealed, headers=HEADERS, media_type="application/octet-stream")

@@ -9,14 +9,17 @@ import os
 import shlex
 from collections.abc import Set
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import atoll
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.libp2p.daemon.proxied import TRUSTED_PROXIES
-from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.wire.address import Multiaddr, peer_of
-from atoll.protocol.wire.identity import Signer
+from atoll.protocol.watch.hosted_links import note_folder
+from atoll.protocol.watch.link_files import LinkFiles, write_private
+from atoll.protocol.watch.page_texts import PageTexts
+from atoll.protocol.wire.address import Multiaddr, RunAddress, peer_of
+from atoll.protocol.wire.private_link import PrivateLink
 
 from ..options import BootstrapOptions
 from ..own_address import ADDRESS_FILE, is_public
@@ -27,7 +30,8 @@ from ..server import Server, say
 async def announce_address(server: Server) -> None:
     """Log the ``start`` event, print the run address, and keep the address files up to date."""
     options, transport, newest = server.options, server.transport, server.run.phases.newest
-    address = str(newest.address(server.own.current()))
+    run = newest.address(server.own.current())
+    address = str(run)
     server.log.write(
         "start",
         run=server.manifest.run_id,
@@ -39,7 +43,8 @@ async def announce_address(server: Server) -> None:
         device="none",
     )
     server.log.write("state", state="waiting" if transport.admission.is_shut_out else "serving")
-    _tell(options, address, server.run.signer, server.watch.url, newest.manifest, is_forwarded=server.own.is_forwarded)
+    _store_link(server, run)
+    _tell(server, address, _invitation(run, LinkFiles(server.folder).read()))
     for line in () if options.as_json else server.roles.notes:
         say(line)
     _warn_of_reach(server)
@@ -72,22 +77,27 @@ def _warn_of_change(server: Server, address: str) -> None:
 
 
 async def _follow_address(server: Server, address: str) -> None:
-    """Keep this peer's address, and the peers that the owner signs, in the address files, which hold ``address``."""
-    gossip, own, options = server.run.gossip, server.own, server.options
+    """Keep the address files, which hold ``address``, up to date with the router, the owner's peers and the link."""
+    gossip, own, watch = server.run.gossip, server.own, server.watch
     while True:
         phase = gossip.log.newest
         cause = "the router has another address" if own.moved.is_set() else "the owner has changed the bootstrap peers"
+        has_new_link = watch.link_changed.is_set()
         own.moved.clear()
-        newest_address = str(phase.address(own.current()))
-        if newest_address != address:
-            address = newest_address
+        watch.link_changed.clear()
+        newest = phase.address(own.current())
+        has_moved = str(newest) != address
+        address = str(newest)
+        if has_moved:
             say(f"{cause}; publish this address: {address}")
-            for file in filter(None, (options.run.folder / ADDRESS_FILE, options.address_file)):
-                try:
-                    replace_file(file, f"{address}\n".encode())
-                except OSError as error:
-                    server.warn(f"the new address could not be written to {file}: {error.strerror}")
-        async with running(gossip.changed(phase), own.moved.wait()) as news:
+        if has_moved or has_new_link:
+            link = watch.link or LinkFiles(server.folder).read()
+            try:
+                replace_file(server.folder / ADDRESS_FILE, f"{address}\n".encode())
+                _write_entries(server.options, address, _invitation(newest, link))
+            except OSError as error:
+                server.warn(f"the new address could not be written to {error.filename}: {error.strerror}")
+        async with running(gossip.changed(phase), own.moved.wait(), watch.link_changed.wait()) as news:
             await asyncio.wait(news, return_when=asyncio.FIRST_COMPLETED)
 
 
@@ -118,55 +128,102 @@ def _only_near(addresses: list[str]) -> str:
     )
 
 
-def _tell(
-    options: BootstrapOptions,
-    address: str,
-    signer: Signer,
-    url: str | None = None,
-    current: Manifest | None = None,
-    *,
-    is_forwarded: bool | None = None,
-) -> None:
-    if options.address_file is not None:
+def _store_link(server: Server, address: RunAddress) -> None:
+    """Write the link of a private page into the state folder, where this user's commands find it too."""
+    files = LinkFiles(server.folder)
+    shown = PageTexts(server.folder, server.manifest, server.options.watch.recruiting).shown
+    secret = files.page_secret(server.run.phases.newest.manifest, shown)
+    url = server.watch.url
+    if url is not None and server.options.watch.is_page_public:
+        own = Multiaddr.parse(address.peers[0])
+        host = f"[{own.name}]" if own.host == "ip6" else own.name
+        url = f"http://{host}:{urlsplit(url).port}/"
+    if secret is not None or files.is_private:
+        note_folder(server.folder)
         try:
-            options.address_file.parent.mkdir(parents=True, exist_ok=True)
-            replace_file(options.address_file, f"{address}\n".encode())
+            files.write_text(secret, url)
         except OSError as error:
-            fault = folder_error(options.address_file, error)
-            raise type(fault)(str(fault).replace("--state", "--address-file")) from error
-    manifest = options.run.manifest
+            server.warn(f"the link could not be written to {files.text}: {error.strerror}")
+
+
+def _invitation(address: RunAddress, link: PrivateLink | None) -> str | None:
+    """Return the address with the ticket of the run's link, which needs no page."""
+    return (
+        None
+        if link is None
+        else RunAddress(address.run_id, address.peers, link.invitation(address.run_id)).with_secret()
+    )
+
+
+def _write_entries(options: BootstrapOptions, address: str, invitation: str | None) -> None:
+    """Write the files from which nodes take their way into the run. Raises :class:`OSError`."""
+    if options.address_file is not None:
+        options.address_file.parent.mkdir(parents=True, exist_ok=True)
+        write = replace_file if invitation is None else write_private
+        write(options.address_file, f"{invitation or address}\n".encode())
+    if invitation is not None:
+        write_private(LinkFiles(options.run.folder).invitation, f"{invitation}\n".encode())
+
+
+def _tell(server: Server, address: str, invitation: str | None) -> None:
+    options = server.options
+    try:
+        _write_entries(options, address, invitation)
+    except OSError as error:
+        if options.address_file is None:
+            raise folder_error(server.folder, error) from error
+        fault = folder_error(options.address_file, error)
+        raise type(fault)(str(fault).replace("--state", "--address-file")) from error
+    manifest = server.manifest
     if options.as_json:
-        fields = {"address": address, "run_id": manifest.run_id.hex(), "name": manifest.name, "peer": signer.peer_id}
-        fields["state"] = str(options.run.folder)
-        if url:
-            fields["url"] = url
-        router = {} if is_forwarded is None else {"forwarded": is_forwarded}
-        print(json.dumps(fields | router), flush=True)
-    else:
-        # Standard output holds only the address, for scripts.
-        with contextlib.suppress(BrokenPipeError):
-            print(address, flush=True)
-        for line in _invitation(
-            current or manifest, address, options.address_file, is_sharing=options.share_data is not None
-        ):
-            say(line)
+        fields = {
+            "address": address,
+            "run_id": manifest.run_id.hex(),
+            "name": manifest.name,
+            "peer": server.run.signer.peer_id,
+            "state": str(server.folder),
+            "url": server.watch.url,
+            "invitation": invitation,
+            "forwarded": server.own.is_forwarded,
+        }
+        print(json.dumps({name: value for name, value in fields.items() if value is not None}), flush=True)
+        return
+    # Standard output holds only what a node needs, for scripts.
+    with contextlib.suppress(BrokenPipeError):
+        print(invitation or address, flush=True)
+    for line in _how_to_join(server, address, has_link=invitation is not None):
+        say(line)
+    files = LinkFiles(server.folder)
+    if server.watch.url is not None and files.url():
+        say(f"the page is private, and opens with the link in {files.text}")
 
 
-def _invitation(manifest: Manifest, address: str, file: Path | None, *, is_sharing: bool) -> list[str]:
-    """Return the lines that tell the organiser which run this is and how others join it."""
-    begins = manifest.round.quorum
-    text = " --data PATH" if manifest.data.get("source") in ("text", "files", "private") and not is_sharing else ""
-    begins *= manifest.stages.count
+def _how_to_join(server: Server, address: str, *, has_link: bool) -> list[str]:
+    """Return the lines that tell the organiser which run this is and how others join it. They hold no secret."""
+    manifest = server.run.phases.newest.manifest
+    file = server.options.address_file
+    needs_data = manifest.data.get("source") in ("text", "files", "private") and server.options.share_data is None
+    data = " --data PATH" if needs_data else ""
+    begins = manifest.round.quorum * manifest.stages.count
     run = manifest.first.run_id.hex()[:12]
     lines = [
         f"this is the address of run {run} ({manifest.name}, rounds: {manifest.budget.rounds}); "
-        f"training begins when {begins} {'nodes are' if begins > 1 else 'node is'} there",
-        f"to join: atoll node {address}{text}",
+        f"training begins when {begins} {'nodes are' if begins > 1 else 'node is'} there"
     ]
-    if manifest.access.has_tickets:
-        return [lines[0], f"to invite a volunteer: atoll ticket issue {address} --key KEYFILE"]
+    entry = address
+    if has_link:
+        entry = "ADDRESS"
+        kept = LinkFiles(server.folder).invitation
+        lines.append(f"the run is private, and this address admits nodes, so send it like a password; it is in {kept}")
+    elif manifest.access.has_tickets:
+        lines.append(f"to invite a volunteer: atoll ticket issue {address} --key KEYFILE")
+        if manifest.access.admit == "ticket":
+            lines.append(f"to make one link for all of them: atoll ticket new-link {address} --key KEYFILE")
+        return lines
     if manifest.model.get("source") == "module":
-        lines[-1] = f'to join, in the training script: atoll.join("{address}", model)'
-    elif file is not None:
-        lines.append(f"to join on this machine: atoll node {shlex.quote(f'@{file.absolute()}')}{text}")
-    return [*lines, f"to see who is there: atoll status {address}"]
+        lines.append(f'to join, in the training script: atoll.join("{entry}", model)')
+    else:
+        lines.append(f"to join: atoll node {entry}{data}")
+        if file is not None:
+            lines.append(f"to join on this machine: atoll node {shlex.quote(f'@{file.absolute()}')}{data}")
+    return [*lines, f"to see who is there: atoll status {entry}"]

@@ -9,7 +9,7 @@ import tempfile
 import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 import torch
@@ -21,6 +21,7 @@ from atoll.node.models import files
 from atoll.node.models.config import read_model_table, to_toml
 from atoll.node.models.huggingface.pretrained import pin_settings
 from atoll.node.models.module import GAP, INVENTORY_FILE, Inventory
+from atoll.node.organiser.drafts.admission import asks_for_link, prepare_link, with_tickets
 from atoll.node.organiser.drafts.given import check_rules, spelled
 from atoll.node.organiser.drafts.manifest_draft import complete, verify
 from atoll.node.organiser.drafts.run_settings import RunSettings
@@ -73,11 +74,12 @@ def create_run(
     overwrite: bool = False,
     distributed: bool = True,
     nodes: int | None = None,
+    admit: Literal["link", "ticket", "open"] = "link",
 ) -> Manifest:
     """Write and sign the manifest of a new run that starts from the model's current weights, and return it.
 
-    The weights go into a folder that has to stay beside the manifest, ``run.files`` for ``run.toml``. Start the run
-    with ``atoll host --manifest run.toml``, which serves them and prints the address for :func:`atoll.join`.
+    The weights and the run's private link go into a folder that has to stay beside the manifest, ``run.files`` for
+    ``run.toml``. Start the run with ``atoll host --manifest run.toml``, which prints the link for :func:`atoll.join`.
 
     Args:
         model: The module to train. It is not changed.
@@ -115,6 +117,8 @@ def create_run(
         distributed: Whether all ranks of an initialised ``torch.distributed`` call this function together. Rank 0
             writes the files.
         nodes: Another name for ``peers``.
+        admit: Who may join: those with the private ``link``, those with a personal ``ticket``, or if it is ``open``,
+            anybody who finds the server.
 
     Raises:
         AtollError: A setting is invalid, the model cannot be averaged, or a file cannot be written.
@@ -128,7 +132,7 @@ def create_run(
         | ({} if overlap is None else {"overlap": overlap}),
         "codec": {"name": codec},
         "budget": {"rounds": rounds},
-        "access": {"steerable": True},
+        "access": {"steerable": True, "admit": admit},
     }
     for table, values in (settings or {}).items():
         if table == "stages":
@@ -140,7 +144,8 @@ def create_run(
         raise UsageError("nodes and peers are two names for one number; give only one of them")
     if nodes is not None:
         peers = nodes
-    given = _run_settings(raw, peers, quorum, is_batch_known=batch_size is not None)
+    has_link = asks_for_link(raw)
+    given = _run_settings(with_tickets(raw), peers, quorum, is_batch_known=batch_size is not None)
     is_steerable = bool(given.values.get("access.steerable"))
     codec_name = given.values.get("codec.name")
 
@@ -183,7 +188,7 @@ def create_run(
         if is_new and (digest := pin_settings(tensors.module, tokenizer)):
             model_table["pretrained_hash"] = digest
         manifest = _planned(given, model_table, is_batch_known=batch_size is not None)
-        return _sign(manifest, path, Path(key).expanduser(), overwrite)
+        return _sign(manifest, path, Path(key).expanduser(), overwrite, has_link=has_link)
 
     manifest = Manifest.from_toml(world.on_leader(write, str))
     if _do_buffers_hide_free_riders(manifest):
@@ -297,13 +302,15 @@ def _store(inventory: Inventory, initial: dict[str, torch.Tensor], frozen: dict[
             return {field: files.add_part({name: Path(folder, name)}) for field, name in names.items()}
 
 
-def _sign(unsigned: Manifest, path: Path, key: Path, overwrite: bool) -> str:
+def _sign(unsigned: Manifest, path: Path, key: Path, overwrite: bool, *, has_link: bool) -> str:
     """Sign and write the manifest with its files, and return its text."""
-    text = to_toml(unsigned.sign(load_or_create_identity(key)))
+    signed = unsigned.sign(load_or_create_identity(key))
+    text = to_toml(signed)
     try:
         if not overwrite and os.path.lexists(path) and path.read_bytes() != text.encode():
             raise UsageError(f"{path} exists and describes another run; choose another path, or pass overwrite=True")
         files.publish(list(read_model_table(unsigned.model).pins().values()), files_beside(path))
+        prepare_link(path, signed, key, has_link=has_link)
         replace_file(path, text.encode(), durable=True)
     except OSError as error:
         raise StateError(f"cannot write {path}: {error.strerror or error}; choose another path") from None

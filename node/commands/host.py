@@ -1,4 +1,4 @@
-"""``atoll host``: plans, signs and serves a public run. :mod:`atoll.node.hosting` does the work."""
+"""``atoll host``: plans, signs and serves a run. :mod:`atoll.node.hosting` does the work."""
 
 from __future__ import annotations
 
@@ -98,6 +98,8 @@ def host(
 ) -> int:
     """Plan, sign and start a run, and print how volunteers join it.
 
+    A new run is private: only those with the link that this prints can join or watch, unless --admit says otherwise.
+
     The server introduces newcomers, shares the data, relays for nodes behind NAT, helps with the averaging, archives
     and anchors the run, and serves its web page. If the model fits, an observer adds the validation loss and audits.
     The command takes the options of `atoll plan`, `atoll bootstrap` and `atoll observe`. By default, it plans for
@@ -109,11 +111,11 @@ def host(
 
     Examples:
 
-      atoll host --model HuggingFaceTB/SmolLM2-135M --lora 8 --data corpus/ --admit link --public-name example.org
+      atoll host --model HuggingFaceTB/SmolLM2-135M --lora 8 --data corpus/ --public-name example.org
 
       atoll host --days 14 --nodes 12 --gpu rtx3060 --up 20Mbit --admit ticket --data corpus/ --public-name example.org
 
-      atoll host --preset demo --data corpus/ --admit link --upnp --max-upload 20Mbit
+      atoll host --preset demo --data corpus/ --upnp --max-upload 20Mbit
 
       atoll host --service systemd
 
@@ -150,4 +152,4 @@ def register(app: typer.Typer, bootstrap: Command) -> None:
     inherit(host, plan, without=(*planned, *LIVE_OPTIONS))
     inherit(host, bootstrap, without=roles)
     inherit(host, observe, without=(*own, "max_upload", "max_download"))
-    app.command(short_help="Start a public run on this server.", rich_help_panel="Organise a run")(host)
+    app.command(short_help="Start a run on this server.", rich_help_panel="Organise a run")(host)

@@ -21,7 +21,7 @@ from atoll.node.hosting.service_manager import service_warnings, windows_steps
 from atoll.node.hosting.startup.launch import server_for, write_service
 from atoll.node.hosting.startup.new_run import PlanDoesNotFit
 from atoll.node.hosting.startup.next_run import with_earlier_options
-from atoll.node.hosting.startup.privacy import store_url
+from atoll.node.hosting.startup.privacy import store_link
 from atoll.node.hosting.startup.steps import ReadyHost, prepared
 from atoll.node.hosting.summary import paragraphs
 from atoll.node.hub.login import expiry_warning
@@ -118,7 +118,7 @@ def _serve(ready: ReadyHost, terminal: _Terminal) -> int:
     def on_serving(served: dict[str, Any]) -> None:
         ready.host.remember()  # Only options that have worked are remembered.
         fields = ready.summary.fields(served)
-        store_url(ready.host, fields["url"])
+        store_link(ready.host, ready.summary.secret, fields["url"])
         call = ready.host.given.call
         describe = ready.summary.lines if call.verbose else ready.summary.overview
         terminal.show_result(fields, [] if call.json else describe(fields))
@@ -151,7 +151,7 @@ def _write_service(ready: ReadyHost, kind: str, terminal: _Terminal) -> None:
             blocks += status.blocks("ADDRESS", key, is_brief=not ready.host.given.call.verbose)
     blocks.append([f"{written.outcome} To start the server:", written.start])
     blocks.append(["It then prints the page's URL and the volunteers' commands:", written.logs])
-    if summary.folder.link.is_private:
+    if summary.secret is not None:
         file = shlex.quote(str(summary.folder.link.text))
         blocks.append(["The private link stays out of that log. To see it:", f"cat {file}"])
     blocks += windows_steps()

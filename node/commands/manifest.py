@@ -113,13 +113,20 @@ def sign(
       atoll manifest sign reef.toml --key ~/.config/atoll/owner.key
     """
     from atoll.node.models.config import DataConfig
+    from atoll.node.organiser.drafts.admission import prepare_link
     from atoll.node.organiser.drafts.signing import sign_draft
+    from atoll.protocol.sync.files import files_beside
 
     with reporting():
         signed = sign_draft(file, key)
+    prepare_link(file, signed.manifest, key, has_link=signed.has_link)
     if signed.is_key_new:
         typer.echo(f"made a new key in {key}: keep it safe, because you need it to sign as {signed.manifest.owner}")
     print_notes(signed.notes)
+    if signed.has_link:
+        typer.echo(
+            printable(f"the run is private: {files_beside(file)} holds its link, so copy that to the server too")
+        )
     if DataConfig.from_table(signed.manifest.data).source in ("text", "files"):
         typer.echo("add --share-data to the next command to let nodes download the data instead of copying it")
     typer.echo(f"next: atoll bootstrap --manifest {shell_word(file)}")
@@ -175,11 +182,12 @@ def check(file: FileArgument) -> int:
 
 
 def _read(file: Path) -> dict[str, Any]:
+    from atoll.node.organiser.drafts.admission import with_tickets
     from atoll.node.organiser.drafts.manifest_draft import naming
     from atoll.protocol.rules.manifest import read_manifest_file, read_toml
 
     with naming(file):
-        return read_toml(read_manifest_file(file))
+        return with_tickets(read_toml(read_manifest_file(file)))
 
 
 def _load(file: Path, *, digest: bool = True) -> Manifest:

@@ -26,7 +26,6 @@ from .options.model_options import (
 )
 from .options.setting_flags import SettingFlags
 from .options.setting_options import (
-    LINK_WARNING,
     ROUNDS,
     TRAINING,
     AdmitOption,
@@ -189,12 +188,10 @@ def new(
         lr=lr,
         settings=settings,
     )
-    given = flags.run_settings()
+    given = flags.run_settings().private_by_default()
     with reporting(), loading_model(model):
         draft = write_draft(output, DraftOptions(given, tokens, peers, epochs))
     draft.notes.lines.extend(bytes_notes(given))
-    if admit == "link":
-        draft.notes.warnings.append(LINK_WARNING)
     if not verbose:
         draft = draft._replace(notes=draft.notes.without_details())
     print_draft(draft, output)

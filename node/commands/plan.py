@@ -36,7 +36,7 @@ from .options.model_options import (
     TokenizerOption,
 )
 from .options.setting_flags import PlanFlags
-from .options.setting_options import LINK_WARNING, AdmitOption, ForceOption, LrOption, SetOption, choice_enums, setting
+from .options.setting_options import AdmitOption, ForceOption, LrOption, SetOption, choice_enums, setting
 
 __getattr__ = choice_enums(__name__, without=["lowrank"], PlannedCodec="codec.name")
 
@@ -391,8 +391,6 @@ def plan(
         planned = plan_for_host(options) if parameters is None else make_plan(options)
         rates = planned.learning_rates  # This refuses a wrong --lr, also if the output has no rates.
         notes = Notes(warnings=planned.warnings)
-        if admit == "link" and output is not None:
-            print_warning(LINK_WARNING)
         if not as_json:
             notes.lines = planned.lines() if verbose else overview.plan_lines(planned)
         print_notes(notes)

@@ -220,8 +220,7 @@ def new_link(
     The nodes that came by the old link leave the run, because a stranger may be among them. What they have contributed
     stays, and each returns when it is started with the new link. Those with a personal invitation stay.
 
-    A run with tickets that had no link gets one, and its page becomes private for good. Its servers and all new nodes
-    then need a release after 0.10.0.
+    A run with tickets whose link only opened the page gets one that also admits nodes.
 
     Examples:
 
@@ -241,7 +240,7 @@ def new_link(
 
 def _fate_of_members(revoked: list[Row]) -> str:
     if not revoked:
-        return "the page now opens only with this link; the present members stay, and new ones need atoll after 0.10.0"
+        return "the page now opens only with this link, with which anybody can also join; the present members stay"
     count = sum(row["used"] for row in revoked)
     if not count:
         return "the old link no longer works; no node had joined by it"

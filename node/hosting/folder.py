@@ -32,7 +32,7 @@ from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.signed_manifest import load_signed
 from atoll.protocol.sync.file_list import CONVERTED
 from atoll.protocol.sync.files import files_beside
-from atoll.protocol.watch.link_keeper import LinkFiles
+from atoll.protocol.watch.link_files import LinkFiles
 from atoll.protocol.wire import succession
 from atoll.protocol.wire.address import RunAddress, read_address
 from atoll.protocol.wire.delegation import Grant, grant_from_text, may_pause

@@ -13,7 +13,7 @@ from typing import Any, Self, get_type_hints
 
 import msgspec
 
-from atoll.monitoring.options import EVERYWHERE, WatchOptions, parse_endpoint
+from atoll.monitoring.options import EVERYWHERE, LOOPBACK, WatchOptions, parse_endpoint
 from atoll.node.data.pinning import absolute
 from atoll.node.data.sources import split_weights
 from atoll.node.planning.traffic_budget import TrafficBudget
@@ -268,6 +268,19 @@ class ServerOptions(BootstrapOptions, ObserverOptions):
         """Return whether a server with this address is meant only for this machine, where its organiser tries a run."""
         is_local = public.loopback or public.name.lower() == "localhost"
         return is_local and not (self.has_tunnel or self.upnp or self.announce)
+
+    def as_served(self, public: Multiaddr) -> Self:
+        """Return the options with which the server listens. A trial uses loopback wherever they name no interface.
+
+        They are not remembered, because a trial may get a public name later.
+        """
+        if not self.is_trial(public):
+            return self
+        host = {"ip4": public.name, "ip6": f"[{public.name}]"}.get(public.host, LOOPBACK)
+        listen = [
+            f"{host}:{text.lstrip(':')}" if text.lstrip(":").isdigit() else text for text in self.listen_or_default
+        ]
+        return replace(self, listen=listen, http=self.http_or_default.replace(EVERYWHERE, host))
 
     @property
     def is_named_by_router(self) -> bool:

@@ -61,14 +61,22 @@ class Summary:
     shows_link: bool = True
     """If not, the text names the file that holds a private link, because the output may be a service's log."""
 
+    @property
+    def secret(self) -> str | None:
+        """That of the link which opens the page, if the page is private."""
+        shown = PageTexts(self.folder.path, self.manifest, self.options.recruiting).shown
+        return self.folder.link.page_secret(self.folder.newest_phase().manifest, shown)
+
     def fields(self, served: dict[str, Any]) -> dict[str, Any]:
         """Return the output of ``--json``, given that of the bootstrap peer."""
         address = served["address"]
         shown = PageTexts(self.folder.path, self.manifest, Recruiting(install=self.options.install)).shown
         url = self._public_url(served.get("url"))
-        link = self.folder.link.read()
-        private = {"link": with_secret(url, link.secret)} if url and link is not None else {}
-        entry = private.get("link") or self._entry(address)
+        secret = self.secret
+        private = {"link": with_secret(url, secret)} if url and secret else {}
+        entry = served.get("invitation") or self._entry(address)
+        if private and self._joins_by_link:
+            entry = private["link"]
         return (
             served
             | private
@@ -92,6 +100,12 @@ class Summary:
                 "sign": self._signature(RunAddress.parse(address), served["peer"]),
             }
         )
+
+    @property
+    def _joins_by_link(self) -> bool:
+        """Whether the link admits nodes, and the volunteers can reach the page to which it leads."""
+        is_reachable = self._is_local or self.options.has_tunnel or self.options.public_page_port is not None
+        return self.folder.link.is_private and is_reachable
 
     def _public_url(self, local: str | None) -> str | None:
         """Return the page's URL for others, given that for this machine."""
@@ -142,7 +156,7 @@ class Summary:
         if os.isatty(0):
             blocks.append(self._how_to_keep_running())
         test = f"{self._firewall(fields)} To test that, on another machine:"
-        entry = shlex.quote(self._link(fields)) if "link" in fields else self._entry(fields["address"])
+        entry = shlex.quote(self._shown_entry(fields))
         blocks += [[test, f"atoll doctor {entry}"], self.key_lines()]
         return [*paragraphs(blocks), ""]
 
@@ -185,14 +199,20 @@ class Summary:
             return str(fields["url"])
         return self._link(fields) if self.shows_link else f"the LINK in {self.folder.link.text}"
 
+    def _shown_entry(self, fields: dict[str, Any]) -> str:
+        """Return what volunteers give to their nodes, or a word for it if it is a secret that a log must not get."""
+        if "link" in fields and self._joins_by_link:
+            return self._link(fields)
+        if "invitation" in fields:
+            return str(fields["invitation"]) if self.shows_link else f"@{self.folder.link.invitation}"
+        return self._entry(fields["address"])
+
     def _full_join(self, fields: dict[str, Any]) -> str:
-        if "link" not in fields:
-            return str(fields["join"])
-        return join_command(self.manifest, self._link(fields), is_data_shared=True)
+        return join_command(self.manifest, self._shown_entry(fields), is_data_shared=True)
 
     def _short_join(self, fields: dict[str, Any]) -> str:
         """Return the command with the page's URL, if volunteers can reach the page and need nothing else."""
-        if self.manifest.protocol < URL_PROTOCOL or "link" in fields:
+        if self.manifest.protocol < URL_PROTOCOL or "link" in fields or "invitation" in fields:
             return self._full_join(fields)
         is_public = bool(fields["url"]) and urlsplit(fields["url"]).hostname == self.public.name.lower()
         # A router that gives the peers' port another number may do so with the page's too.
@@ -209,7 +229,7 @@ class Summary:
             return []
         host, _ = parse_endpoint(self.options.http_or_default)
         port = urlsplit(url).port
-        if self.folder.link.is_private:
+        if self.secret is not None:
             return ["If the link fails at home, put this machine's local IP address into it."]
         if host not in _ALL_INTERFACES:
             return [f"If the URL fails at home, use http://{host}:{port}."]
@@ -246,16 +266,20 @@ class Summary:
         if self.manifest.access.has_tickets:
             is_run_here = is_brief and self.key is not None
             run = shlex.quote(f"@{self.folder.path / 'address'}") if is_run_here else address
-            what = "To make an invitation:"
+            what = (
+                "The link only opens the page. To make an invitation:" if "link" in fields else "To make an invitation:"
+            )
             if self.manifest.access.admit == "earned":
                 what = "Strangers wait in line. To invite your own nodes and your friends, who are trusted at once:"
             command = f"atoll ticket issue {run} --key {self._key}"
             if self.folder.link.is_private:
                 command = f"atoll ticket new-link {run} --key {self._key}"
                 what = "Only those with the link can join or watch. If it leaks:"
-                if "link" not in fields:
+                if self.secret is None:
                     what = "This server has no valid link, so its page opens to nobody. To make a new one:"
             blocks.append([what, command])
+        elif self.folder.newest_phase().manifest.access.admit == "open":
+            blocks.append(["This run is open: anybody who finds the server can join, and download what it trains on."])
         if "link" in fields and fields["url"].startswith("http:") and not self._is_local:
             blocks.append(
                 ["With plain http, a hostile network can steal the link from a browser, but not from a node."]

@@ -11,11 +11,11 @@ from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.base.errors import NetworkError, PageDown, PagePrivate, StateError, TicketRefused, UsageError
 from atoll.protocol.base.state_folder import default_state, state_home
 from atoll.protocol.libp2p.peers import shortcuts
+from atoll.protocol.watch.hosted_links import hosted_links
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.private_link import split_link
 
 from . import directions
-from .hosted_links import hosted_links
 from .memory import PageMemory
 from .page import ShownRun, ask, is_protected, page_url
 
@@ -99,9 +99,9 @@ def _ask_as_organiser(page: str) -> ShownRun:
     try:
         return ask(page)
     except PagePrivate:
-        for link in hosted_links():
+        for secret in filter(None, (files.stored_secret() for files in hosted_links())):
             with contextlib.suppress(PagePrivate):
-                return ask(page, link.secret)
+                return ask(page, secret)
         raise
 
 

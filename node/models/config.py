@@ -345,11 +345,14 @@ class InnerConfig(Table):
         return {key: value for key, value in super().to_table().items() if value or not key.startswith("schedule_")}
 
 
-def to_toml(manifest: Manifest, auto: Collection[tuple[str, str]] = (), keep: Collection[str] = ()) -> str:
+def to_toml(
+    manifest: Manifest, auto: Collection[tuple[str, str]] = (), keep: Collection[str] = (), *, has_link: bool = False
+) -> str:
     """Return the manifest as TOML with a comment on every field, including those of the node's tables.
 
     ``auto`` names the fields that a draft leaves to be computed (see :meth:`Manifest.to_toml`). ``keep`` has the dotted
-    names of fields whose value is written in any case, because signing might otherwise choose another.
+    names of fields whose value is written in any case, because signing might otherwise choose another. With
+    ``has_link``, the draft says ``admit = "link"``.
     """
     comments = descriptions()
     if is_module(manifest.model):
@@ -359,6 +362,8 @@ def to_toml(manifest: Manifest, auto: Collection[tuple[str, str]] = (), keep: Co
     for name, table in manifest.model_dump().items():
         if isinstance(table, dict):
             values[name] = {key: table[key] for key in table if key in values[name] or f"{name}.{key}" in keep}
+    if has_link:
+        values["access"]["admit"] = "link"
     return render_toml(manifest, values, comments, [field for field in auto if ".".join(field) not in keep])
 
 

@@ -106,7 +106,7 @@ class TicketOffice:
         """
         assert self.transport is not None
         if self.manifest.access.admit != "ticket":
-            raise UsageError("strangers can join this run, so no link protects it; host a new one with --admit link")
+            raise UsageError("strangers can join this run, so no link protects it; start a new run without --admit")
         self._check_room(USES, "start a new run")
         run_id, earlier = self.manifest.run_id, self.admission.book.links
         issued = max([int(self.admission.now()), *(issue.issued + 1 for issue in earlier)])
@@ -123,8 +123,10 @@ class TicketOffice:
             except (TransportError, PeerMisbehaved) as error:
                 warnings.append(f"the server {server} gets the link from the others when it is back ({error})")
                 continue
-            if held.link == link:
-                links.append(with_secret(printable(held.url) or "http://PAGE", link.secret))
+            if held.link == link and held.url:
+                links.append(with_secret(printable(held.url), link.secret))
+            elif held.link == link:  # It has no page.
+                links.append(RunAddress(run_id, self.address.peers, link.invitation(run_id)).with_secret())
         if not links:
             raise NetworkError("any old link has ended, but no server took the new one; check that one runs, and retry")
         return {"links": links, "revoked": list(map(self._row, valid)), "warnings": warnings}

@@ -112,7 +112,7 @@ class PlanOptions:
         own["traffic_budget"] = TrafficBudget.read(values.get("volunteer_traffic"), values.get("server_traffic"))
         deadline = Deadline.read(values.get("days"), values.get("until"))
         own["deadline"] = None if deadline is None else deadline.within(own["hours"])
-        return cls(RunSettings.read(values, values.get("settings")), machine, **own)
+        return cls(RunSettings.read(values, values.get("settings")).private_by_default(), machine, **own)
 
     def with_tokenizer(self, *, expects_text: bool = False) -> PlanOptions:
         """Return these options with the run's tokenizer. It is chosen once, because the Hub may come and go.

@@ -102,15 +102,16 @@ def _folders_of(text: str) -> list[Path]:
 
 def _with_hosted_link(given: str, text: str) -> str:
     """Add the ticket of its link to the plain address of a private run that this user hosts here."""
-    from atoll.node.lookup.hosted_links import hosted_links
+    from atoll.protocol.watch.hosted_links import hosted_links
     from atoll.protocol.wire.address import RunAddress
 
     try:
         run = RunAddress.parse(given)
     except AtollError:  # The caller reports it.
         return given
-    for link in hosted_links(_folders_of(text)) if run.invitation is None else ():
-        if link.is_for(run.run_id):
+    for files in hosted_links(_folders_of(text)) if run.invitation is None else ():
+        link = files.read()
+        if link is not None and link.is_for(run.run_id):
             return RunAddress(run.run_id, run.peers, link.invitation(run.run_id)).with_secret()
     return given
 

@@ -55,7 +55,7 @@ def template(options: SwarmOptions) -> Manifest:
                 f"{options.manifest}: quorum = {manifest.round.quorum} exceeds {of}--nodes {options.nodes}; "
                 "start more nodes, or lower the quorum"
             )
-        if manifest.access.admit != "open":
+        if manifest.access.admit in ("list", "earned"):
             warn(["[access] has no effect in a local swarm, which admits any peer on this machine"], options.manifest)
         # The nodes of this swarm get new identities, which no list of peers can contain.
         return manifest.replace(access={"admit": "open", "peers": []})

@@ -383,10 +383,10 @@ def replace_file(target: Path, data: bytes | Iterator[Buffer], *, durable: bool 
     temporary = target.with_name(f".{target.name}.{os.getpid()}{TEMPORARY}")
     try:
         with temporary.open("wb") as file:
-            file.writelines(pieces)
-            if found is not None:
+            if found is not None:  # The mode comes first, because the content may be a secret.
                 with contextlib.suppress(OSError):
                     os.fchmod(file.fileno(), stat.S_IMODE(found.st_mode))
+            file.writelines(pieces)
             if durable:
                 file.flush()
                 sync_file(file.fileno())

@@ -74,7 +74,7 @@ READ_ONLY = frozenset(
 )
 """The services that a guest may use. Every other service needs a badge."""
 HIDDEN = frozenset({"phases/1", "audits/1", "audits/2"})
-"""The public services that a run with a link keeps from strangers. ``manifest/1`` tells them to show a ticket."""
+"""The public services that a private run keeps from strangers. ``manifest/1`` tells them to show a ticket."""
 EVERY = 10.0
 """Seconds between two comparisons of our entries with those of a bootstrap peer and of one other peer."""
 FANOUT = 6
@@ -120,6 +120,7 @@ class TicketAdmission(Admission):
         self._transport = transport
         self._signer = signer
         self._manifest = manifest
+        self._is_private = manifest.access.admit == "ticket"  # Where admission is earned, strangers read the run first.
         self._file = file
         self._events = Refusals(events, transport.now)
         self.servers = transport.admission.servers
@@ -252,7 +253,7 @@ class TicketAdmission(Admission):
     def hides_run_from(self, peer: PeerId) -> bool:
         # A former member or server must be able to learn that it was banned or removed.
         was_in_run = self.book.has_any_badge(peer) or peer in self.servers.removed
-        return bool(self.book.links) and self.standing(peer) is Standing.APPLICANT and not was_in_run
+        return self._is_private and self.standing(peer) is Standing.APPLICANT and not was_in_run
 
     def standing(self, peer: PeerId) -> Standing | None:
         if self.admits(peer):
@@ -274,7 +275,7 @@ class TicketAdmission(Admission):
         self, peer: PeerId, protocol: str, timeout: float, connect: Callable[[], Awaitable[Stream]]
     ) -> Stream:
         is_recent = self._transport.now() - self._introduced_at.get(peer, float("-inf")) < INTRODUCED_FOR
-        if protocol in HIDDEN and self.book.links and not is_recent:
+        if protocol in HIDDEN and self._is_private and not is_recent:
             with contextlib.suppress(PeerUnreachable):  # The peer may not know this one yet.
                 await self.introduce(peer, timeout)
         if protocol in PUBLIC:

@@ -1,73 +1,25 @@
-"""A server's private link: its files, and ``link/1``, over which it gets a new one (docs/spec/private-link.md)."""
+"""Keeps a server's private link, and serves ``link/1``, over which it gets a new one (docs/spec/private-link.md)."""
 
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import msgspec
 
-from atoll.protocol.base.disk import replace_file
-from atoll.protocol.base.errors import AtollError, PeerMisbehaved, TransportError
+from atoll.protocol.base.errors import PeerMisbehaved, TransportError
 from atoll.protocol.membership.admission import TicketAdmission
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.wire.messages import decode, encode
-from atoll.protocol.wire.private_link import PrivateLink, split_link, with_secret
+from atoll.protocol.wire.messages import encode
+from atoll.protocol.wire.private_link import PrivateLink
 from atoll.protocol.wire.requests import anybody, ask, serve_requests
 from atoll.protocol.wire.transport import PeerId, Transport
 
+from .link_files import MAX_BYTES, LinkFiles
+
 PROTOCOL = "link/1"
-MAX_BYTES = 4096
 TIMEOUT = 5.0
-
-
-class LinkFiles:
-    """The link in a server's state folder. Only the server's user can read the files."""
-
-    def __init__(self, folder: Path) -> None:
-        self.record = folder / "link.ticket"
-        """Holds the :class:`PrivateLink`. While it exists, even empty or damaged, the page is private."""
-        self.text = folder / "link"
-        """Holds the link as the organiser passes it on, once ``atoll host`` has worked out the page's URL."""
-
-    @property
-    def is_private(self) -> bool:
-        return os.path.lexists(self.record)
-
-    def read(self) -> PrivateLink | None:
-        try:
-            return decode(_start_of(self.record), PrivateLink)
-        except (OSError, PeerMisbehaved):
-            return None
-
-    def url(self) -> str:
-        """Return the page's URL without the secret, or an empty string."""
-        try:
-            return split_link(_start_of(self.text).decode().strip())[0]
-        except (OSError, ValueError, AtollError):
-            return ""
-
-    def write(self, link: PrivateLink | None) -> None:
-        """Store a link, or that there is none. Raises :class:`OSError`."""
-        _write_private(self.record, b"" if link is None else encode(link))
-        if url := self.url():
-            self.write_text(link, url)
-
-    def write_text(self, link: PrivateLink | None, url: str) -> None:
-        text = url if link is None else with_secret(url, link.secret)
-        _write_private(self.text, f"{text}\n".encode())
-
-
-def _start_of(file: Path) -> bytes:
-    with file.open("rb") as stream:
-        return stream.read(MAX_BYTES)
-
-
-def _write_private(file: Path, data: bytes) -> None:
-    file.touch(0o600)
-    replace_file(file, data, durable=True)
 
 
 class Held(msgspec.Struct, array_like=True, frozen=True):

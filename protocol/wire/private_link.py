@@ -45,6 +45,10 @@ def new_secret() -> str:
     return "".join(secrets.choice(_ALPHABET) for _ in range(_LENGTH))
 
 
+def is_secret(text: str) -> bool:
+    return re.match(_SECRET, text) is not None
+
+
 def with_secret(url: str, secret: str) -> str:
     """Return the link for the URL of a page. Never log it."""
     return f"{url.rstrip('/')}/#key={secret}"
@@ -56,7 +60,7 @@ def split_link(text: str) -> tuple[str, str | None]:
     if not rest:
         return text, None
     secret = rest[0].lower().rstrip(string.punctuation)  # That of the sentence from which it was copied.
-    if re.match(_SECRET, secret) is None:
+    if not is_secret(secret):
         raise AddressError("the link is damaged or cut short; copy all of it again, or ask the organiser for the link")
     return url, secret
 

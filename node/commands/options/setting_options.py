@@ -68,6 +68,10 @@ LrOption = Annotated[
 ForceOption = Annotated[bool, option("--force", "Overwrite the file of --output.")]
 AdmitOption = Annotated[
     str | None,
-    setting("--admit", "Who may join. With link, one private link admits friends. With earned, strangers are audited."),
+    setting(
+        "--admit",
+        "Who may join: those with the private link, those with a personal ticket, strangers who have earned it, or "
+        "with open anybody.",
+        default="link",
+    ),
 ]
-LINK_WARNING = "a manifest has only tickets; to get the link, serve it with `atoll host --manifest FILE --admit link`"

@@ -83,7 +83,7 @@ def _limits(host: Host) -> ServerLimits:
 
 
 def _bootstrap_words(host: Host, manifest: Manifest, public: Multiaddr) -> list[str]:
-    options = BootstrapOptions.pick(host.options.by_name())
+    options = BootstrapOptions.pick(host.options.as_served(public).by_name())
     if not host.options.is_named_by_router:
         announced = [str(public), *announce_addresses(options.announce or ())]
         options = replace(options, announce=list(dict.fromkeys(announced)))

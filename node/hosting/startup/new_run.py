@@ -23,6 +23,7 @@ from atoll.protocol.wire.private_link import split_link
 
 from .. import needs
 from .context import Host
+from .privacy import take_prepared_link
 
 
 class PlanDoesNotFit(Exception):
@@ -33,7 +34,10 @@ def create_run(host: Host, public: Multiaddr) -> None:
     """Put the run into the folder, and choose the options that depend on it."""
     call = host.given.call
     folder = host.folder
-    if call.join is None and not folder.identity.exists():
+    is_first_server = call.join is None and not folder.identity.exists()
+    if call.manifest is not None:
+        take_prepared_link(host, Path(call.manifest))
+    if is_first_server:
         NameBook(folder.path).add({folder.peer_id(): "bootstrap"})  # `atoll run` sees a new run by it.
     if call.manifest is not None:
         _copy_manifest(host, Path(call.manifest))

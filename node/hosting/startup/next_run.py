@@ -105,9 +105,6 @@ def with_earlier_options(given: HostOptions) -> HostOptions:
     if given.call.manifest is not None and not is_resumed:
         earlier.check_next(load_signed(Path(given.call.manifest)))
     stored = folder.load()
-    if folder.held_run(stored) is None:
-        given = _with_earlier_link(earlier, given)
-        _check_admission(earlier, given)
     remembered = {} if stored is None else stored.options.by_name()
     options = earlier.settings.options.by_name()
     carried = {name: options[name] for name in OF_THE_MACHINE if name in options and name not in remembered}
@@ -209,27 +206,6 @@ def _keeps_link(earlier: HostFolder, folder: HostFolder) -> bool:
 
 def _named(runs: list[bytes]) -> str:
     return " and ".join(f"run {run.hex()[:12]}" for run in runs)
-
-
-def _is_admission_chosen(given: HostOptions) -> bool:
-    return given.run.admit is not None or any("access.admit" in word for word in given.run.settings or ())
-
-
-def _with_earlier_link(earlier: EarlierRun, given: HostOptions) -> HostOptions:
-    """Let a private run be followed by a private one, unless the options or a signed manifest say otherwise."""
-    if not earlier.folder.link.is_private or _is_admission_chosen(given) or given.call.join is not None:
-        return given
-    if given.call.manifest is not None and load_signed(Path(given.call.manifest)).access.admit != "ticket":
-        return given
-    return replace(given, run=replace(given.run, admit="link"))
-
-
-def _check_admission(earlier: EarlierRun, given: HostOptions) -> None:
-    """Keep a closed run from being followed by an open one by mistake, at a URL that many know."""
-    admit = earlier.manifest.access.admit
-    is_signed = given.call.manifest is not None or given.call.join is not None
-    if admit != "open" and not is_signed and not _is_admission_chosen(given):
-        raise UsageError(f"the earlier run had --admit {admit}; repeat that, or give --admit open to let anybody join")
 
 
 def _succession_in(folder: HostFolder, manifest: Manifest) -> Succession | None:

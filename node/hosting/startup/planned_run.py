@@ -153,7 +153,7 @@ def _keep_plan(host: Host, options: PlanOptions, plan: Plan) -> None:
     _keep_audits(host, plan)
     if plan.found.fits:
         host.room.fit_archive(size)
-    host.settings.planned = host.given.run
+    host.settings.planned = replace(host.given.run, admit="link") if options.given.has_link else host.given.run
     host.settings.hours = with_zone(options.hours.text)
     if options.deadline is not None:
         host.settings.until = options.deadline.at

@@ -97,7 +97,6 @@ def _set_up(host: Host, public: Multiaddr) -> Summary:
     observer_setup.claim_repository(host, manifest, no_observer)
 
     newest = host.folder.newest_phase()
-    privacy.warn_of_shared_files(host, newest.manifest, public)
     tuning = permissions.set_up_tuning(host, newest, key)
     server = host.room.server_plan(RunSize.from_manifest(newest.manifest))
     observer_setup.set_prompts(host, newest.manifest, no_observer)

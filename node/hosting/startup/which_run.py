@@ -55,8 +55,10 @@ def _source_flag(given: HostOptions, flag_of: Callable[[str], str]) -> str | Non
         return None
     # A signed run can still get a date, and a copy of its data.
     fixed = replace(given.run, days=None, until=None, expected_hours=None, data=None)
-    if fixed.admit == "link" and given.call.join is None:  # A link is no part of the manifest.
-        fixed = replace(fixed, admit=None)
+    if given.call.manifest is not None and fixed.admit is not None:
+        signed = load_signed(Path(given.call.manifest)).access.admit
+        if fixed.admit in ("link", signed):  # A link is no part of the manifest.
+            fixed = replace(fixed, admit=None)
     conflicts = sources[1:] + [flag_of(name) for name in fixed.by_name()]
     if conflicts:
         raise UsageError(f"{sources[0]} specifies a signed run, which {conflicts[0]} cannot change; leave one out")
@@ -72,10 +74,14 @@ def _named_run(folder: HostFolder, call: CallOptions) -> str | None:
     return None
 
 
+def _admission(folder: HostFolder) -> str:
+    return "link" if folder.link.is_private else load_signed(folder.manifest).access.admit
+
+
 def _changed_options(folder: HostFolder, stored: Settings, given: RunOptions) -> list[str]:
     """Return the names of the given options that contradict those from which the run was planned."""
     fixed = replace(given, days=None, until=None, expected_hours=None)
-    if fixed.admit == "link" and folder.link.is_private:
+    if fixed.admit == _admission(folder):  # It only states what the run does, whatever the default was then.
         fixed = replace(fixed, admit=None)
     if stored.needs_data_copy:
         fixed = replace(fixed, data=None)

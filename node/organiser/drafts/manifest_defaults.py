@@ -157,10 +157,15 @@ def pinned(given: Given) -> Given:
     return given.with_tables(data=table)
 
 
+QUOTES_DATA = ("open", "ticket")
+"""The values of ``access.admit`` with which only those who can download the data can read the manifest."""
+
+
 def _may_publish_prompt(given: Given, data: DataConfig) -> bool:
-    """Return whether the manifest may quote the data's system prompt. Those who are not admitted can read it too."""
-    is_open = given.fields.get("access", {}).get("admit", "open") == "open"
-    return is_open and not secret_in(data.system_prompt or "")
+    """Return whether the manifest may quote the data's system prompt. Only those who get the data may read it."""
+    return given.fields.get("access", {}).get("admit", "open") in QUOTES_DATA and not secret_in(
+        data.system_prompt or ""
+    )
 
 
 def with_usual_values(given: Given) -> Given:

@@ -24,6 +24,7 @@ from atoll.protocol.rules.inner_optimizers import MUON, inner_optimizer
 from atoll.protocol.rules.manifest import Manifest, automatic, read_manifest_file, read_toml
 from atoll.protocol.sync.files import files_beside
 
+from .admission import with_tickets
 from .data_checks import epoch_for, step_tokens, tokens_for
 from .flags import PLAIN_FLAGS
 from .given import Given
@@ -221,7 +222,7 @@ def with_token_budget(manifest: Manifest, tokens: int, peers: int) -> Manifest:
     return manifest.replace(round={"by": "tokens", "every": every, "grace": 0.0}, budget={"rounds": rounds})
 
 
-def draft(manifest: Manifest, keep: Collection[str] = ()) -> str:
+def draft(manifest: Manifest, keep: Collection[str] = (), *, has_link: bool = False) -> str:
     """Return a manifest as editable TOML. Derived fields are written as "auto", so they follow later edits.
 
     ``keep`` names those that the author has set, such as ``round.max_lease``.
@@ -235,7 +236,7 @@ def draft(manifest: Manifest, keep: Collection[str] = ()) -> str:
         sized.append(("round", "overlap"))
     own = unusual(manifest, CHOSEN).keys()
     chosen, keep = CHOSEN - own, {*keep, *map(".".join, own)}
-    return to_toml(manifest, (*DERIVED, *PINNED, *MODEL_PINS, *STAGE_FIELDS, *sized, *chosen), keep)
+    return to_toml(manifest, (*DERIVED, *PINNED, *MODEL_PINS, *STAGE_FIELDS, *sized, *chosen), keep, has_link=has_link)
 
 
 def unusual(manifest: Manifest, fields: Collection[tuple[str, str]]) -> dict[tuple[str, str], Any]:
@@ -259,7 +260,7 @@ def read_draft(path: str | os.PathLike[str], data: Paths | None = None, *, diges
         DataError: The training data of a draft cannot be read.
     """
     with naming(path):
-        raw = read_toml(read_manifest_file(path))
+        raw = with_tickets(read_toml(read_manifest_file(path)))
     if not automatic(raw):
         return Manifest.load(path)
     if data is not None and isinstance(table := raw.get("data"), dict) and "path" in table:

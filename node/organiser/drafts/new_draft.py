@@ -142,7 +142,7 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
         notes.add(model_notes(manifest, tables, most_nodes))
     notes.add(data_use(manifest, peers=lanes))
     key = outside(next(iter(options.folders), None), Path("owner.key"))
-    return Draft(manifest, draft(manifest, keep=given.further), key, notes)
+    return Draft(manifest, draft(manifest, keep=given.further, has_link=options.given.has_link), key, notes)
 
 
 def _unused_peers(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.sync.data_pieces import LOCAL_SOURCES
 
 
 def weak_quorum(manifest: Manifest) -> str | None:
@@ -49,13 +48,4 @@ def describe_protection(manifest: Manifest, most_nodes: int | None = None) -> li
         lines.append(f"not protected: {weakness}. {remedy}")
     if weakness := unchecked_speed(manifest, manifest.round.allowance):
         lines.append(f"not protected: {weakness}. Grant speed only to people whom you trust")
-    if manifest.round.is_guarded and manifest.access.admit == "open":
-        admit = "earned" if _can_earn_seats(manifest) and not has_little_data else "ticket"
-        if manifest.data.get("source") in LOCAL_SOURCES:  # With earned admission, strangers would get the files too.
-            admit = "link"
-        lines.append(f"not protected: anybody with the address can join, also as a majority; use --admit {admit}")
     return lines
-
-
-def _can_earn_seats(manifest: Manifest) -> bool:
-    return manifest.audit.remove and manifest.round.allowance == 1

@@ -25,6 +25,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.versions import version_of
 from atoll.protocol.sync.file_list import split_paths
 
+from . import admission
 from .data_checks import with_affordable_mixing
 from .flags import DATA_FLAGS, EXAMPLE_FLAGS, FLAG_OF, FLAGS, MODEL_FLAGS
 from .manifest_draft import build_manifest, rate_key, reads_bytes, verify
@@ -62,12 +63,14 @@ class RunSettings:
         assigned: The keys that were given with ``--set``.
         lr: The value of ``--lr``, whose key depends on the optimizer.
         wants_bytes: Whether ``--tokenizer bytes`` was given. A manifest says that by naming no tokenizer.
+        has_link: Whether the run is one by link. ``access.admit`` is then ``ticket``.
     """
 
     values: Mapping[str, Any] = field(default_factory=dict)
     assigned: frozenset[str] = frozenset()
     lr: float | None = None
     wants_bytes: bool = False
+    has_link: bool = False
 
     @classmethod
     def read(cls, arguments: Mapping[str, Any], words: Iterable[str] | None = None) -> RunSettings:
@@ -82,8 +85,9 @@ class RunSettings:
         values = {key: arguments[name] for name, key in FLAGS.items() if arguments.get(name) not in (None, [], ())}
         if values.get("model.from_scratch") is False:  # This flag has no negative form, so it was not given.
             del values["model.from_scratch"]
-        if values.get("access.admit") == "link":  # The server makes the link. To the manifest, it is a ticket.
-            values["access.admit"] = "ticket"
+        has_link = values.get(admission.KEY) == admission.LINK
+        if has_link:
+            values[admission.KEY] = "ticket"
         for key, value in values.items():
             if key in _PATHS:
                 values[key] = as_list(value)
@@ -108,7 +112,7 @@ class RunSettings:
             if values.keys() & {"model.name", "model.init_from"}:
                 raise UsageError("--tokenizer bytes is only for a new built-in model; leave it out, or give --preset")
             del values["model.tokenizer"]
-        return cls(values, frozenset(assigned.keys() & values.keys()), lr, wants_bytes)
+        return cls(values, frozenset(assigned.keys() & values.keys()), lr, wants_bytes, has_link)
 
     def flags(self, *names: str) -> dict[str, Any]:
         """Return the values that the named flags stand for, without those that were not given."""
@@ -134,6 +138,17 @@ class RunSettings:
     def with_defaults(self, defaults: Mapping[str, Any]) -> RunSettings:
         """Return these settings with the values of ``defaults`` for the keys that were not given."""
         return replace(self, values={**defaults, **self.values})
+
+    def private_by_default(self) -> RunSettings:
+        """Return the settings of a run by link, unless these say who may join. Raises :class:`UsageError`."""
+        if admission.KEY in self.values:
+            return self
+        if not self.allows(admission.KEY, "ticket"):
+            raise UsageError(
+                f"a run of protocol {self.limit.version} cannot be private; leave out that limit for a run with a "
+                "private link, or give --admit open to let anybody join"
+            )
+        return replace(self.with_defaults({admission.KEY: "ticket"}), has_link=True)
 
     @property
     def limit(self) -> ProtocolLimit:

@@ -15,8 +15,10 @@ from atoll.protocol.base.errors import ManifestError, UsageError
 from atoll.protocol.rules.manifest import AUTO, Manifest, read_manifest_file, read_toml
 from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.sync.files import files_beside
+from atoll.protocol.watch.link_files import PreparedLink
 from atoll.protocol.wire.identity import load_or_create_identity
 
+from .admission import asks_for_link, with_tickets
 from .fine_tuning import most_nodes
 from .manifest_draft import ROUNDS, anew, complete, data_here, naming, unusual, verify
 from .manifest_edit import filled_fields, with_values, write_manifest
@@ -32,6 +34,8 @@ class Signed(NamedTuple):
     manifest: Manifest
     is_key_new: bool
     notes: Notes
+    has_link: bool
+    """Whether the run is one by link."""
 
 
 def sign_draft(file: Path, key: Path, amend: Callable[[Manifest], Manifest] = lambda manifest: manifest) -> Signed:
@@ -41,7 +45,8 @@ def sign_draft(file: Path, key: Path, amend: Callable[[Manifest], Manifest] = la
     """
     with naming(file), looking_in(files_beside(file)):
         text = read_manifest_file(file)
-        raw = read_toml(text)
+        written = read_toml(text)
+        raw = with_tickets(written)
         folders = _data_paths(raw)
         for folder in folders:
             check_apart(folder, file)
@@ -94,7 +99,10 @@ def sign_draft(file: Path, key: Path, amend: Callable[[Manifest], Manifest] = la
             f"next to {file.name}"
         )
     notes.lines.append(f"signed {file}: run id {signed.run_id.hex()}")
-    return Signed(signed, is_key_new, notes)
+    # Signing has replaced "link" by "ticket" in a file that is now signed again.
+    had_link = bool(raw.get("signature")) and PreparedLink(files_beside(file)).exists
+    has_link = signed.access.admit == "ticket" and (asks_for_link(written) or had_link)
+    return Signed(signed, is_key_new, notes, has_link)
 
 
 def has_digest(raw: Mapping[str, Any]) -> bool:

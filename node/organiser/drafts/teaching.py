@@ -43,7 +43,7 @@ def warnings_for(name: str, data: DataConfig, tokenizer: Path | None, survey: Su
 
 
 def system_prompt_notes(data: DataConfig, survey: Survey | None) -> Notes:
-    """Say that a system prompt which all conversations share becomes public, or why the export will lack it."""
+    """Say that a system prompt which all conversations share is recorded, or why the export will lack it."""
     shared = survey.report.shared_system_prompt if survey else None
     if data.system_prompt:
         return Notes.caution(f"{_published(data.system_prompt)}; --set data.system_prompt= leaves it out")
@@ -61,7 +61,7 @@ def system_prompt_notes(data: DataConfig, survey: Survey | None) -> Notes:
 
 
 def new_prompt_warnings(old: Mapping[str, object], new: Mapping[str, object]) -> list[str]:
-    """Warn if a change of a run's ``[data]`` table publishes another system prompt."""
+    """Warn if a change of a run's ``[data]`` table records another system prompt."""
     prompt = new.get("system_prompt")
     if not prompt or prompt == old.get("system_prompt"):
         return []
@@ -69,4 +69,4 @@ def new_prompt_warnings(old: Mapping[str, object], new: Mapping[str, object]) ->
 
 
 def _published(prompt: str) -> str:
-    return f'system prompt: "{printable(prompt, 60)}" is stated in the public manifest, and used by exports'
+    return f'system prompt: "{printable(prompt, 60)}" is stated in the manifest, and used by exports'

@@ -28,7 +28,17 @@ from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.wire.address import RunAddress, is_page_url, trim_address
 
 from ..drafts.given import Given
-from ..drafts.manifest_defaults import CHOSEN, PINNED, ROUNDS, Tables, complete, with_rules, with_usual_values, without
+from ..drafts.manifest_defaults import (
+    CHOSEN,
+    PINNED,
+    QUOTES_DATA,
+    ROUNDS,
+    Tables,
+    complete,
+    with_rules,
+    with_usual_values,
+    without,
+)
 from ..drafts.manifest_draft import reads_bytes
 from ..drafts.manifest_verify import data_here, setting_problems
 from ..drafts.rehearsing import rehearsal_problem
@@ -352,7 +362,7 @@ def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any], changed: set[
             values = {"data.weights": "1", **values}
     pins = {key for _, key in PINNED if f"data.{key}" not in values and (is_moved or key != "revision")}
     has_same_rows = not is_moved and not values.keys() & {"data.columns", "data.text_field"}
-    is_owners_choice = table.get("system_prompt") == "" or raw["access"]["admit"] != "open"
+    is_owners_choice = table.get("system_prompt") == "" or raw["access"]["admit"] not in QUOTES_DATA
     if is_owners_choice or has_same_rows:
         pins.discard("system_prompt")
     if table.get("packing") == "best-fit" and "data.packing" not in values:

@@ -21,7 +21,8 @@ class AccessSection(Section):
         Literal["open", "list", "ticket", "earned"], Since(1, ("open", "list")), Since(3, "ticket"), Since(10, "earned")
     ] = Field(
         description='"open" admits any peer, "list" only those listed, "ticket" those invited with `atoll ticket`, '
-        '"earned" also strangers, a few at a time, as they pass audits'
+        '"earned" also strangers, a few at a time, as they pass audits; in a draft, "link" is "ticket" with a private '
+        "link"
     )
     peers: Annotated[Strings, BelongsTo("access.admit")] = Field(
         max_length=MAX_PEERS, description='peer ids to admit with admit = "list"'

@@ -11,7 +11,7 @@ from atoll.__main__ import run
 from atoll.node.commands import host_steps
 from atoll.node.hosting.summary import Summary
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.watch.link_keeper import LinkFiles
+from atoll.protocol.watch.link_files import LinkFiles
 from tests.real.harness import OWNER, small_manifest, text_folder
 
 LINK = re.compile(r"http://127\.0\.0\.1:8080/#key=[a-z2-7]{26}")

@@ -23,7 +23,7 @@ from atoll.node.runtime.joining import address_to_join, read_address, service_ad
 from atoll.protocol.base.errors import AddressError, NetworkError, PagePrivate
 from atoll.protocol.base.state_folder import StateFolder
 from atoll.protocol.libp2p.peers import shortcuts
-from atoll.protocol.watch.link_keeper import LinkFiles
+from atoll.protocol.watch.link_files import LinkFiles
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.private_link import (

@@ -1,0 +1,44 @@
+"""Who may join a new run. Unless its organiser chooses otherwise, those who have its private link.
+
+To a signed manifest, a link is one ticket among others. Only a command line and a draft say ``link``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from atoll.protocol.base.errors import StateError
+from atoll.protocol.rules.manifest import AUTO, Manifest
+from atoll.protocol.sync.files import files_beside
+from atoll.protocol.watch.link_files import PreparedLink
+from atoll.protocol.wire.identity import load_identity
+
+KEY = "access.admit"
+LINK = "link"
+
+
+def asks_for_link(raw: Mapping[str, Any]) -> bool:
+    """Return whether the tables of a draft, which have not been validated, describe a run by link."""
+    access = raw.get("access", {})
+    return isinstance(access, Mapping) and access.get("admit", LINK) in (LINK, AUTO)
+
+
+def with_tickets(raw: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the tables of a draft as a manifest spells them."""
+    if not asks_for_link(raw):
+        return dict(raw)
+    return {**raw, "access": {**raw.get("access", {}), "admit": "ticket"}}
+
+
+def prepare_link(file: Path, manifest: Manifest, key: Path, *, has_link: bool) -> None:
+    """Leave the link beside a manifest that has just been signed, or remove that of the file's earlier run."""
+    prepared = PreparedLink(files_beside(file))
+    try:
+        if has_link:
+            prepared.sign(manifest, load_identity(key))
+        else:
+            prepared.remove()
+    except OSError as error:
+        raise StateError(f"cannot write {prepared.folder}: {error.strerror or error}; choose another path") from None
