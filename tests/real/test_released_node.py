@@ -16,7 +16,7 @@ from atoll.protocol.rules.manifest import Manifest
 from ..releases.driver import ROUNDS
 from ..releases.json_fields import lost
 from ..releases.record_outputs import BY_CHANCE
-from ..releases.released import COMMITS, CURRENT, FIXTURES, extract, releases
+from ..releases.released import CURRENT, FIXTURES, extract, releases
 from ..releases.runs import RUNS, runs_in
 from .harness import disagreements
 
@@ -25,13 +25,15 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc"),
 ]
+RECORDED = releases("0.1.0", "0.10.0")
+"""The releases whose outputs are recorded."""
 
 
 @pytest.fixture(scope="module")
 def sources(tmp_path_factory):
     """Return the ``PYTHONPATH`` of each release."""
     try:
-        found = {version: extract(version, tmp_path_factory.mktemp("release")) for version in COMMITS}
+        found = {version: extract(version, tmp_path_factory.mktemp("release")) for version in RECORDED}
     except (OSError, subprocess.CalledProcessError):
         pytest.skip("needs git, and the released commits in this checkout")
     for path in found.values():
@@ -49,7 +51,7 @@ def lost_fields(run, outputs, maker=None):
     Releases after the ``maker`` of the run do not count, because their own runs have features that this one lacks.
     """
     problems = []
-    for version in releases(RUNS[run], maker):
+    for version in releases(RUNS[run], maker or RECORDED[-1]):
         for label, released in json.loads((FIXTURES[version] / f"outputs/{run}.json").read_text()).items():
             if label.startswith(BY_CHANCE) and label not in outputs:
                 continue
@@ -64,7 +66,7 @@ def contributors(node, phase=None):
 
 
 @pytest.mark.parametrize(
-    "versions", [pytest.param(["0.1.0"], id="oldest"), pytest.param(list(COMMITS), id="all", marks=pytest.mark.long)]
+    "versions", [pytest.param(["0.1.0"], id="oldest"), pytest.param(RECORDED, id="all", marks=pytest.mark.long)]
 )
 def test_released_nodes_and_a_current_node_reach_the_same_state(tmp_path, sources, versions):
     with runs_in(tmp_path, sources) as runs:

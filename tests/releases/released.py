@@ -18,6 +18,7 @@ COMMITS = {
     "0.8.0": "439b902f",
     "0.9.0": "d1278250",
     "0.10.0": "a41105d7",
+    "0.11.0": "e520f06b",
 }
 FIXTURES = {
     "0.1.0": TREE / "tests/fixtures/v1",
@@ -30,6 +31,7 @@ FIXTURES = {
     "0.8.0": TREE / "tests/fixtures/v9",
     "0.9.0": TREE / "tests/fixtures/v10",
     "0.10.0": TREE / "tests/fixtures/v11",
+    "0.11.0": TREE / "tests/fixtures/v12",
 }
 PROTOCOLS = {
     "0.1.0": 1,
@@ -42,6 +44,7 @@ PROTOCOLS = {
     "0.8.0": 9,
     "0.9.0": 10,
     "0.10.0": 11,
+    "0.11.0": 12,
 }
 """The newest protocol version that each release speaks."""
 NEXT_PROTOCOL = max(PROTOCOLS.values()) + 1
