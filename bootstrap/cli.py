@@ -123,9 +123,10 @@ def bootstrap(
     """Start a bootstrap peer, which serves a run's manifest and files, and print the run's address.
 
     The address is all that a volunteer needs. In a private run, it holds the ticket of the link, so send it like a
-    password. It is the only thing on standard output, and the command to join is printed on standard error. The peer's identity is kept in the state folder, so the address stays the same
-    after a restart on the same port. The run continues while the peer is down, as long as nodes have their data.
-    `atoll host` starts a bootstrap peer with everything that a run over the internet needs.
+    password. It is the only thing on standard output, and the command to join is printed on standard error. The peer's
+    identity is kept in the state folder, so the address stays the same after a restart on the same port. The run
+    continues while the peer is down, as long as nodes have their data. `atoll host` starts a bootstrap peer with
+    everything that a run over the internet needs.
 
     Examples:
 

@@ -74,7 +74,7 @@ is_program() (
 make_manifest() {
     echo "atoll: no manifest was given; creating and signing a demo manifest with ${ATOLL_ROUNDS:-60} rounds" >&2
     # The file gets its final name only after it is signed.
-    draft=$state/.manifest.part.toml
+    draft=$state/manifest.part
     rm -f "$draft"
     # The demo is open only if Compose publishes both of its ports on loopback.
     case ${ATOLL_PUBLISHED_AT:-} in
@@ -83,11 +83,6 @@ make_manifest() {
     esac
     atoll manifest new --name compose --rounds "${ATOLL_ROUNDS:-60}" --admit "$admit" -o "$draft" >/dev/null
     atoll manifest sign "$draft" --key "$state/owner.key" >/dev/null
-    if [ "$admit" = link ]; then
-        mkdir -p "${ATOLL_MANIFEST%.toml}.files"
-        cp -Rp "${draft%.toml}.files/." "${ATOLL_MANIFEST%.toml}.files"
-        rm -r "${draft%.toml}.files"
-    fi
     mv "$draft" "$ATOLL_MANIFEST"
 }
 

@@ -148,11 +148,9 @@ def _store_link(server: Server, address: RunAddress) -> None:
 
 def _invitation(address: RunAddress, link: PrivateLink | None) -> str | None:
     """Return the address with the ticket of the run's link, which needs no page."""
-    return (
-        None
-        if link is None
-        else RunAddress(address.run_id, address.peers, link.invitation(address.run_id)).with_secret()
-    )
+    if link is None:
+        return None
+    return RunAddress(address.run_id, address.peers, link.invitation(address.run_id)).with_secret()
 
 
 def _write_entries(options: BootstrapOptions, address: str, invitation: str | None) -> None:

@@ -124,9 +124,7 @@ def sign(
         typer.echo(f"made a new key in {key}: keep it safe, because you need it to sign as {signed.manifest.owner}")
     print_notes(signed.notes)
     if signed.has_link:
-        typer.echo(
-            printable(f"the run is private: {files_beside(file)} holds its link, so copy that to the server too")
-        )
+        typer.echo(printable(f"the run is private: {files_beside(file)} holds its link, so the server needs that too"))
     if DataConfig.from_table(signed.manifest.data).source in ("text", "files"):
         typer.echo("add --share-data to the next command to let nodes download the data instead of copying it")
     typer.echo(f"next: atoll bootstrap --manifest {shell_word(file)}")

@@ -277,9 +277,7 @@ class ServerOptions(BootstrapOptions, ObserverOptions):
         if not self.is_trial(public):
             return self
         host = {"ip4": public.name, "ip6": f"[{public.name}]"}.get(public.host, LOOPBACK)
-        listen = [
-            f"{host}:{text.lstrip(':')}" if text.lstrip(":").isdigit() else text for text in self.listen_or_default
-        ]
+        listen = [re.sub(r"^:?(?=\d+$)", f"{host}:", text.strip()) for text in self.listen_or_default]
         return replace(self, listen=listen, http=self.http_or_default.replace(EVERYWHERE, host))
 
     @property

@@ -266,9 +266,9 @@ class Summary:
         if self.manifest.access.has_tickets:
             is_run_here = is_brief and self.key is not None
             run = shlex.quote(f"@{self.folder.path / 'address'}") if is_run_here else address
-            what = (
-                "The link only opens the page. To make an invitation:" if "link" in fields else "To make an invitation:"
-            )
+            what = "To make an invitation:"
+            if "link" in fields:
+                what = f"The link only opens the page. {what}"
             if self.manifest.access.admit == "earned":
                 what = "Strangers wait in line. To invite your own nodes and your friends, who are trusted at once:"
             command = f"atoll ticket issue {run} --key {self._key}"

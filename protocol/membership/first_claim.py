@@ -1,4 +1,4 @@
-"""Shows a ticket before the manifest is known, which a run with a link asks for (docs/spec/private-link.md)."""
+"""Shows a ticket before the manifest is known, which a private run asks for (docs/spec/private-link.md)."""
 
 from __future__ import annotations
 
@@ -35,6 +35,7 @@ async def show_first_claim(
     hello = encode(Hello(shown, claim, False, b""))
     reason = (await ask(transport, peer, PROTOCOL, hello, Answer, limit=FRAME_LIMIT, timeout=timeout)).refusal
     if reason is not None:
-        error = TicketRefused(f"{_CAUSES[reason]}, and {PRIVATE}" if reason in _CAUSES else PRIVATE)
+        advice = f"{PRIVATE} or an invitation"
+        error = TicketRefused(f"{_CAUSES[reason]}, and {advice}" if reason in _CAUSES else advice)
         error.reason = reason
         raise error

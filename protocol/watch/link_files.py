@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import time
 from pathlib import Path
 
 from atoll.protocol.base.disk import replace_file
@@ -118,14 +117,14 @@ class PreparedLink:
         link = self._files.read()
         return link if link is not None and link.is_genuine(manifest.run_id, manifest.owner) else None
 
-    def sign(self, manifest: Manifest, owner: Signer) -> None:
-        """Make the link, unless this very run has one. Raises :class:`OSError`."""
+    def sign(self, manifest: Manifest, owner: Signer, now: int) -> None:
+        """Make the link at the Unix time ``now``, unless this very run has one. Raises :class:`OSError`."""
         if self.read(manifest) is not None:
             return
         server = Ed25519Signer.generate()
         self.folder.mkdir(0o700, parents=True, exist_ok=True)
         write_private(self._identity, server.marshal())
-        self._files.write(PrivateLink.sign(new_secret(), manifest.run_id, owner, [server.peer_id], int(time.time())))
+        self._files.write(PrivateLink.sign(new_secret(), manifest.run_id, owner, [server.peer_id], now))
 
     def remove(self) -> None:
         """Raises :class:`OSError`."""

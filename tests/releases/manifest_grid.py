@@ -32,7 +32,7 @@ OLD_EPOCHS = "--epochs 3"
 """Added to every command that fine-tunes without a length, because few examples now get more epochs."""
 OLD_REHEARSAL = "--rehearse 25%"
 """Added to the LoRA runs of 0.8.0 and 0.9.0 that name no share, because new runs rehearse less."""
-OLD_SETTINGS = {"round": {"strict": False}}
+OLD_SETTINGS = {"round": {"strict": False}, "access": {"admit": "open"}}
 """Added to the ``settings`` of every call of ``create_run``."""
 
 TEXT = "manifest new --data text"
@@ -218,6 +218,8 @@ def _drafted(case):
     words = case.replace("plan ", f"plan {SEARCHED} ", 1).split()
     if "protocol" not in case:
         words += LIMIT.split()
+    if "--admit" not in words:
+        words += ["--admit", "open"]
     if "--model base" in case and not {"--epochs", "--tokens", "--rounds"} & set(words):
         words += OLD_EPOCHS.split()
     if re.search(r"--protocol (9|10) --lora", case) and "--rehearse" not in words:

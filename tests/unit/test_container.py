@@ -18,6 +18,8 @@ from typing import Any
 import pytest
 import yaml
 
+from atoll.protocol.sync.files import files_beside
+
 TREE = Path(__file__).resolve().parents[2]
 DOCKER = TREE / "docker"
 GREETING = b"\x13/multistream/1.0.0\n"
@@ -83,6 +85,22 @@ def test_a_bootstrap_peer_makes_its_manifest_once(tmp_path: Path) -> None:
     second = entrypoint(tmp_path, "bootstrap", "--json")
     assert second.stdout == f"atoll bootstrap --json address= manifest={tmp_path / 'manifest.toml'}\n"
     assert (tmp_path / "manifest.toml").read_text() == "kept"
+
+
+@pytest.mark.parametrize(
+    ("published", "admit"),
+    [
+        ("127.0.0.1 127.0.0.1:8080", "open"),
+        ("0.0.0.0 127.0.0.1:8080", "link"),
+        ("127.0.0.1 0.0.0.0:80", "link"),
+        ("", "link"),
+    ],
+)
+def test_the_demo_is_open_only_on_loopback(tmp_path: Path, published: str, admit: str) -> None:
+    assert entrypoint(tmp_path, "bootstrap", ATOLL_PUBLISHED_AT=published).returncode == 0
+    made = (tmp_path / "bin" / "atoll.calls").read_text().splitlines()[0].split()
+    assert made[made.index("--admit") + 1] == admit
+    assert files_beside(Path(made[-1])) == files_beside(tmp_path / "manifest.toml"), "the link must stay beside it"
 
 
 def test_a_bootstrap_peer_takes_the_manifest_it_is_given(tmp_path: Path) -> None:

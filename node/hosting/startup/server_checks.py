@@ -63,13 +63,11 @@ def check_server(options: ServerOptions, before: ServerOptions, peer: PeerId | N
         raise UsageError(f"--listen needs a fixed port, because it is published; give one such as {PORT}")
     public = _named_address(options, ports[0])
     _check_values(options)
-    has_moved = _has_moved(options, before)
-    if public is not None:
-        options = options.as_served(public)
-    places = free_ports(options.listen_addresses)
+    served = options if public is None else options.as_served(public)
+    places = free_ports(served.listen_addresses)
     if not places:
         raise UsageError(f"--listen specifies no TCP port; give one such as {PORT}")
-    _check_page(options, ports)
+    _check_page(served, ports)
 
     forwarded = {}
     if options.upnp:
@@ -82,7 +80,7 @@ def check_server(options: ServerOptions, before: ServerOptions, peer: PeerId | N
         try:
             asyncio.run(_check_way(options, public, places, forwarded, peer))
         except NetworkError as error:
-            if has_moved:
+            if _has_moved(options, before):
                 raise
             print_warning(str(error))  # It has worked before, and the network may not be up yet.
     if public.loopback:

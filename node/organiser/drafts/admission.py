@@ -5,6 +5,7 @@ To a signed manifest, a link is one ticket among others. Only a command line and
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -37,7 +38,7 @@ def prepare_link(file: Path, manifest: Manifest, key: Path, *, has_link: bool) -
     prepared = PreparedLink(files_beside(file))
     try:
         if has_link:
-            prepared.sign(manifest, load_identity(key))
+            prepared.sign(manifest, load_identity(key), int(time.time()))
         else:
             prepared.remove()
     except OSError as error:

@@ -163,9 +163,8 @@ QUOTES_DATA = ("open", "ticket")
 
 def _may_publish_prompt(given: Given, data: DataConfig) -> bool:
     """Return whether the manifest may quote the data's system prompt. Only those who get the data may read it."""
-    return given.fields.get("access", {}).get("admit", "open") in QUOTES_DATA and not secret_in(
-        data.system_prompt or ""
-    )
+    admit = given.fields.get("access", {}).get("admit", "open")
+    return admit in QUOTES_DATA and not secret_in(data.system_prompt or "")
 
 
 def with_usual_values(given: Given) -> Given:

@@ -1,13 +1,15 @@
 """Servers that the owner adds and removes: whose badges count, and who is still believed."""
 
 import asyncio
+import contextlib
 from functools import partial
 
 from atoll.node.organiser.steering.changes import Change
 from atoll.node.organiser.steering.live_run import Steering
-from atoll.protocol.base.errors import NetworkError
+from atoll.protocol.base.errors import NetworkError, TransportError
 from atoll.protocol.joining.joined_run import NEWS_WITHIN, Application, join_run
 from atoll.protocol.membership.admission import EVERY
+from atoll.protocol.membership.first_claim import show_first_claim
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.phases import base_at
 from atoll.protocol.sim.network import SimNetwork
@@ -45,6 +47,10 @@ class Servers:
         async def program(transport):
             application = Application(invitation, timeout=5)
             try:
+                for server in peers if invitation else ():  # A real node has done so to get the manifest.
+                    with contextlib.suppress(TransportError):
+                        address = RunAddress(self.run.run_id, [multiaddress(BOOTSTRAP)], invitation)
+                        await show_first_claim(transport, server, address, 1)
                 async with join_run(
                     transport, signer, PhaseLog(self.run, OWNER), role, peers, application=application
                 ) as run:

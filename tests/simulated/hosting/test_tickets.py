@@ -72,7 +72,7 @@ def test_a_link_hides_the_run_from_strangers_while_its_members_go_on():
     async def story():
         assert await next_members(swarm) == {"a", "b"}
         peers = [swarm.admissions[name] for name in ("bootstrap", "a")]
-        assert all(peer.allows("stranger", service) for peer in peers for service in HIDDEN)
+        assert not any(peer.allows("stranger", service) for peer in peers for service in HIDDEN)
         link = PrivateLink.sign(new_secret(), RUN.run_id, OWNER, [BOOTSTRAP.peer_id], issued=1)
         swarm.ends[link.issue.ticket.id] = float("inf")
         peers[0].add(link.issue)

@@ -150,9 +150,17 @@ def test_the_address_stands_alone_and_beside_it_how_to_join(
     """Scripts read the one, people want the other; a file with the address may have a blank in its name."""
     manifest = Manifest.make("reef", parameters=64, theta0="00" * 32, state={"chunk": 64})
     signer = Ed25519Signer.from_seed(bytes(32))
+
+    def tell(options, invitation=None):
+        manifest = options.run.manifest
+        run = SimpleNamespace(signer=signer, phases=SimpleNamespace(newest=SimpleNamespace(manifest=manifest)))
+        watch, own = SimpleNamespace(url=None), SimpleNamespace(is_forwarded=None)
+        server = SimpleNamespace(options=options, manifest=manifest, folder=tmp_path, run=run, watch=watch, own=own)
+        _tell(server, "atoll:ab@here", invitation)
+
     file = tmp_path / "the address"
     options = BootstrapOptions(Run(manifest, b"", tmp_path), (), address_file=file)
-    _tell(options, "atoll:ab@here", signer)
+    tell(options)
     out, err = capsys.readouterr()
     assert out == "atoll:ab@here\n"
     assert file.read_text() == out
@@ -162,19 +170,23 @@ def test_the_address_stands_alone_and_beside_it_how_to_join(
     assert lines[1] == "atoll: to join: atoll node atoll:ab@here"
     assert lines[2] == f"atoll: to join on this machine: atoll node '@{file}'"
     text = Manifest.make("reef", parameters=64, theta0="00" * 32, state={"chunk": 64}, data={"source": "text"})
-    _tell(replace(options, run=Run(text, b"", tmp_path)), "atoll:ab@here", signer)
+    tell(replace(options, run=Run(text, b"", tmp_path)))
     assert capsys.readouterr().err.splitlines()[1] == "atoll: to join: atoll node atoll:ab@here --data PATH"
-    _tell(replace(options, as_json=True), "atoll:ab@here", signer)
+    tell(replace(options, as_json=True))
     out, err = capsys.readouterr()
     assert (json.loads(out)["address"], err) == ("atoll:ab@here", "")
+    tell(options, "atoll:ab+secret@here")
+    out, err = capsys.readouterr()
+    assert (out, "secret" in err) == ("atoll:ab+secret@here\n", False)
+    assert (file.read_text(), file.stat().st_mode & 0o077) == (out, 0)
 
     reader, writer = os.pipe()
     os.close(reader)
     with contextlib.suppress(BrokenPipeError), os.fdopen(writer, "w") as nobody:
         monkeypatch.setattr(sys, "stderr", nobody)
-        _tell(options, "atoll:ab@here", signer)
+        tell(options)
         monkeypatch.setattr(sys, "stdout", nobody)
-        _tell(options, "atoll:ab@here", signer)
+        tell(options)
         served = True
     assert served, "it goes on though nobody listens any more"
 

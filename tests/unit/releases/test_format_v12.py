@@ -26,7 +26,7 @@ from atoll.protocol.membership.ticket_book import TicketBook
 from atoll.protocol.membership.ticket_file import TicketFile
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.watch.credits import read_credits
-from atoll.protocol.watch.link_keeper import LinkFiles
+from atoll.protocol.watch.link_files import LinkFiles
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer, load_or_create_identity
 from atoll.protocol.wire.messages import decode

@@ -142,7 +142,7 @@ def test_a_model_of_many_small_tensors_is_still_compressed():
 
 
 def test_a_run_for_older_nodes_gives_that_up_only_for_buffers(create):
-    settings = {"access": {"steerable": False}}
+    settings = {"access": {"steerable": False, "admit": "open"}}
     assert create(nn.Linear(2, 2), settings=settings).protocol == 2
     assert create(tabular(), settings=settings).state.exact == 26
     assert create(tabular(), codec="float32", settings=settings).protocol == 2

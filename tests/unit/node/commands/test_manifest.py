@@ -196,7 +196,7 @@ def test_new_sign_check_show(
     assert len(fields) > 40
     above = {after: before for before, after in pairwise(text.splitlines())}
     assert [line for line in fields if "#" not in line and not above[line].startswith("#")] == []
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["owner.key", "reef.toml"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["owner.key", "reef.files", "reef.toml"]
 
     assert run(["manifest", "check", "reef.toml"]) == 0
     out = capsys.readouterr().out

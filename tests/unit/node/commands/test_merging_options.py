@@ -38,8 +38,8 @@ def new(text, options):
             "--set round.helpers=false --set round.nodes=0 --set data.sampling=1",
             (1, False, False),
         ),
-        ("--protocol 1", (1, False, False)),
-        ("--protocol 2", (1, False, False)),
+        ("--protocol 1 --admit open", (1, False, False)),
+        ("--protocol 2 --admit open", (1, False, False)),
     ],
 )
 def test_a_new_manifest_uses_both_unless_told_otherwise(text, options, wanted):
@@ -51,7 +51,7 @@ def test_a_new_manifest_uses_both_unless_told_otherwise(text, options, wanted):
 
 @pytest.mark.parametrize(
     ("options", "words"),
-    [("--protocol 1 --robust", "--robust needs protocol 3"), ("--protocol 99", "speaks versions 1 to")],
+    [("--protocol 1 --admit open --robust", "--robust needs protocol 3"), ("--protocol 99", "speaks versions 1 to")],
 )
 def test_a_protocol_that_does_not_fit_is_refused(text, capsys, options, words):
     code, path = new(text, options)

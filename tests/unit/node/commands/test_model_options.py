@@ -21,11 +21,13 @@ from .signed_runs import (
 
 @pytest.mark.slow
 def test_only_a_manifest_with_a_newer_feature_needs_protocol_2(sign, llama, tmp_path):  # noqa: F811
-    plain = sign("--context", "32", "--protocol", "1", name="plain")
+    plain = sign("--context", "32", "--protocol", "1", "--admit", "open", name="plain")
     assert (plain.protocol, plain.inner["optimizer"], plain.model["context"]) == (1, "muon", 32)
     assert [path.name for path in (tmp_path / "plain.files").iterdir()] == [plain.data["files"]]
-    with_tokenizer = sign("--tokenizer", llama, "--protocol", "2")
-    assert run(["manifest", "new", "-o", "old.toml", "--tokenizer", str(llama), "--protocol", "1"]) == 2
+    with_tokenizer = sign("--tokenizer", llama, "--protocol", "2", "--admit", "open")
+    assert (
+        run(["manifest", "new", "-o", "old.toml", "--tokenizer", str(llama), "--protocol", "1", "--admit", "open"]) == 2
+    )
     assert (with_tokenizer.protocol, with_tokenizer.inner["optimizer"]) == (2, "muon")
     assert with_tokenizer.model["vocab"] > 256
 
@@ -68,7 +70,7 @@ def test_a_run_continues_from_a_checkpoint(sign, llama, kind, tmp_path, capsys):
     options = {"built-in": (), "full": ("--model", llama), "lora": ("--model", llama, "--lora", "2")}[kind]
     first = sign(*options)
     params = finish(first, tmp_path / "checkpoint")
-    second = sign("--init-from", "checkpoint", "--protocol", "2", name="second")
+    second = sign("--init-from", "checkpoint", "--protocol", "2", "--admit", "open", name="second")
     assert np.array_equal(initial(second), params)
     assert (second.protocol, second.inner["optimizer"]) == (2, first.inner["optimizer"])
     assert second.model["seed"] != first.model["seed"]
@@ -99,7 +101,7 @@ def test_lora_adapts_a_trained_built_in_model(sign, tmp_path):  # noqa: F811
 
 
 def test_a_token_budget_does_not_depend_on_the_number_of_nodes(sign):  # noqa: F811
-    manifest = sign("--tokens", "1M", "--peers", "4", "--batch", "4", "-H", "50", "--protocol", "1")
+    manifest = sign("--tokens", "1M", "--peers", "4", "--batch", "4", "-H", "50", "--protocol", "1", "--admit", "open")
     assert (manifest.round.by, manifest.budget.rounds, manifest.round.every) == ("tokens", 10, 100_000)
     assert manifest.protocol == 1
 

@@ -8,9 +8,9 @@ from atoll.__main__ import run
 @pytest.mark.parametrize(
     ("options", "gaps"),
     [
-        ("", ["quorum of 2", "--admit ticket"]),
+        ("", ["quorum of 2"]),
         ("--admit ticket --peers 3", ["--nodes 4"]),
-        ("--peers 4", ["--admit ticket"]),
+        ("--admit open --peers 4", []),
         ("--admit ticket --peers 4", []),
         ("--admit ticket --nodes 64", ["--quorum 17"]),
         ("--no-robust", []),
@@ -48,7 +48,7 @@ def test_new_names_a_setting_that_makes_nodes_pause(options, causes, tmp_path, m
     assert all(cause in line for cause, line in zip(causes, lines, strict=True))
 
 
-def test_earned_seats_are_recommended_and_accepted_only_where_audits_are_possible(tmp_path, monkeypatch, capsys):
+def test_earned_seats_are_accepted_only_where_audits_are_possible(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "text").mkdir()
     for number in range(8):
@@ -59,10 +59,6 @@ def test_earned_seats_are_recommended_and_accepted_only_where_audits_are_possibl
             assert run(["manifest", "sign", "run.toml", "--key", "owner.key"]) == 0
         return " ".join(" ".join(capsys.readouterr()).split())
 
-    assert "also as a majority; use --admit earned" in said("--preset demo")
-    assert "also as a majority; use --admit link" in said("--data text")  # Earned admission would share the files.
-    earned = said("--data text --admit earned")
-    assert "error" not in earned
-    assert "as a majority" not in earned
+    assert "error" not in said("--data text --admit earned")
     assert "a run with private data cannot be audited" in said("--data private --admit earned")
     assert "--admit earned needs protocol 10" in said("--data text --admit earned --protocol 9")

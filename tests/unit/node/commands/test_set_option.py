@@ -131,7 +131,10 @@ def test_a_bad_setting_is_explained(line, message):
     [
         ("--preset 10m --batch 3 -H 20 --tokens 9M", "model.preset=10m inner.batch=3 round.inner_steps=20 --tokens 9M"),
         ("--codec sparse --rounds 9 --name x --seed 4", "codec.name=sparse budget.rounds=9 name=x model.seed=4"),
-        ("--optimizer adamw --lr 1e-3 --protocol 1", "inner.optimizer=adamw inner.adamw_lr=1e-3 protocol=1"),
+        (
+            "--optimizer adamw --lr 1e-3 --protocol 1 --admit open",
+            "inner.optimizer=adamw inner.adamw_lr=1e-3 protocol=1 access.admit=open",
+        ),
         ("--optimizer adamw --lr 1e-3", "inner.optimizer=adamw --lr 1e-3"),
         ("--no-robust --no-group-scaling --decay wsd", "round.robust=no outer.group_scaling=no inner.decay=wsd"),
         ("--by time --every 120 --context 64", "round.by=time --every 2m model.context=64"),
@@ -165,7 +168,7 @@ def test_the_released_enums_still_work_as_arguments():
         "model.cuts=1 stages.in_flight=2",
         f"access.admit=list access.peers=[{PEER}] round.quorum=1",
         "--data text data.val_tokens=500",
-        "protocol=2",
+        "protocol=2 access.admit=open",
     ],
 )
 def test_signing_keeps_what_was_set(line):
@@ -186,7 +189,7 @@ def test_signing_keeps_what_was_set(line):
         (f"{NEW} --tokens 1M budget.rounds=5", 2, "both set the length"),
         (f"{NEW} --tokens 1M round.grace=0.1", 2, "round.grace = 0.1 has no effect"),
         (f"{NEW} --stages 2 model.tied=true", 2, "model.tied = true has no effect"),
-        (f"{NEW} --protocol 1 inner.decay=wsd", 2, 'inner.decay = "wsd" needs protocol 3'),
+        (f"{NEW} --protocol 1 --admit open inner.decay=wsd", 2, 'inner.decay = "wsd" needs protocol 3'),
         (f"{NEW} data.source=hub", 2, "whose source is text"),
         (f"{NEW} round.mix=0.3", 3, "round.mix = 0.3"),
         (f"{PLAN} --preset 10m budget.rounds=5", 2, "--tokens"),

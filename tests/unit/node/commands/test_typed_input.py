@@ -203,7 +203,7 @@ def test_showing_a_draft_downloads_nothing(codec, monkeypatch, capsys):
     Path("run.toml").write_text(text + 'data = {source = "hub", path = "hf://a/b"}\n')
     assert run(["manifest", "show", "run.toml", "--json"]) == 0
     shown = json.loads(capsys.readouterr().out)
-    assert (shown["protocol"], shown["state"]["parameters"], shown["round"]["quorum"]) == (2, "auto", 2)
+    assert (shown["protocol"], shown["state"]["parameters"], shown["round"]["quorum"]) == (3, "auto", 2)
     Path("run.toml").write_text(text + "round.quorum = 0\n")
     assert run(["manifest", "show", "run.toml"]) == 3
 

@@ -55,7 +55,7 @@ def test_one_command_makes_a_run_with_every_role_and_resumes_it(host, tmp_path):
     assert (options["archive"], options["relay"], options["share_data"]) == (True, True, True)
     assert (options["max_upload"], "GPU memory" in options["hardware"]) == ("50Mbit", False)
     assert parsed("observe", ["ADDRESS", *first.server.observer])["max_tokens"] == 2000
-    assert f"atoll node atoll:{manifest.run_id.hex()}@" in first.out
+    assert f"atoll node '{(folder / 'link').read_text().strip()}'" in first.out
     assert (f"key is {folder}/owner.key" in first.out, "next:" in first.out) == (True, False)
 
     before = (folder / "run.toml").read_bytes()

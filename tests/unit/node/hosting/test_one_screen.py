@@ -114,7 +114,7 @@ def test_a_host_without_a_source_url_says_once_how_to_pass_atoll_on(say, monkeyp
 def test_a_run_with_a_link_fits_a_screen(say, monkeypatch):
     monkeypatch.setattr(Summary, "_is_local", False)
     corpus(Path("corpus"))
-    check_screen(say("host --preset demo --data corpus --admit link"))
+    check_screen(say("host --preset demo --data corpus"))
 
 
 @pytest.mark.slow
@@ -129,7 +129,6 @@ def test_a_small_fine_tune_fits_a_screen_and_gets_no_useless_advice(say):
     rows = [line for line in hosted.replace(str(Path.cwd()), "").splitlines() if "reading the data" not in line]
     assert sum(math.ceil(len(row) / 80) for row in rows) <= 24, hosted
     assert "too small for enough nodes" in hosted
-    assert "use --admit link" in hosted
     assert "rehearsal: 10%" in hosted
     assert "held out and never trained" in hosted
     assert "--nodes 4" not in hosted
@@ -175,16 +174,21 @@ def test_the_plan_of_a_live_run_fits_a_screen(homes):
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("options", "entry"),
-    [("", "http://127.0.0.1:8080 --data"), ("--admit ticket", "INVITATION"), ("--public-name 127.0.0.2", "atoll:")],
+    [
+        ("", "'http://127.0.0.1:8080/#key="),
+        ("--admit open", "http://127.0.0.1:8080 --data"),
+        ("--admit ticket", "INVITATION"),
+        ("--admit open --public-name 127.0.0.2", "atoll:"),
+    ],
 )
 def test_volunteers_get_the_url_only_if_it_lets_them_join(say, options, entry):
     said = say(f"host --preset demo --data private --skip-check {options}")
     assert f"atoll node {entry}" in said
-    assert said.count("Watch it at http://127.0.0.1:8080/ ") == 1
+    assert said.count("Watch it at http://127.0.0.1:8080/") == 1
 
 
 def test_a_run_for_older_nodes_gets_a_command_that_they_understand(say):
-    assert "atoll node atoll:" in say("host --preset demo --data private --set protocol=7")
+    assert "atoll node atoll:" in say("host --preset demo --data private --admit open --set protocol=7")
 
 
 @pytest.mark.slow_after(1)

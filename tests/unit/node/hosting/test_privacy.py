@@ -1,22 +1,26 @@
-"""What ``atoll host`` does for ``--admit link``, and what it says without it."""
+"""A run is private unless its organiser says otherwise, whichever way leads to ``atoll host``."""
 
 import json
 import os
 import re
+import shutil
 from pathlib import Path
 
 import pytest
 
+import atoll
 from atoll.__main__ import run
-from atoll.node.commands import host_steps
+from atoll.node.hosting.options import ServerOptions
 from atoll.node.hosting.summary import Summary
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.watch.link_files import LinkFiles
+from atoll.protocol.wire.address import Multiaddr
+from atoll.protocol.wire.identity import load_identity
 from tests.real.harness import OWNER, small_manifest, text_folder
+from tests.support.hosting import free_port
 
 LINK = re.compile(r"http://127\.0\.0\.1:8080/#key=[a-z2-7]{26}")
 PLANNED = "--preset", "demo", "--data", "private"
-WARNING = "can download your"
 
 
 def sign(**access):
@@ -30,7 +34,7 @@ def sign(**access):
 @pytest.mark.slow
 def test_the_link_lasts_through_restarts_and_next_runs_but_stays_out_of_a_services_log(host, monkeypatch):
     monkeypatch.setattr(os, "isatty", lambda descriptor: False)
-    [link] = set(LINK.findall(host(*PLANNED, "--admit", "link").out))
+    [link] = set(LINK.findall(host(*PLANNED).out))
     assert Manifest.load("server/run.toml").access.admit == "ticket"
     assert Path("server/link").read_text() == f"{link}\n"
     for words in [], ["--verbose"]:
@@ -53,14 +57,14 @@ def test_a_signed_run_with_tickets_gets_a_link_and_a_damaged_one_opens_nothing(h
     assert files.is_private
 
 
-@pytest.mark.parametrize(
-    ("words", "cause"), [([], 'access.admit = "ticket"'), (["--http", "off"], "leave out --http off")]
-)
-def test_a_link_is_refused_where_it_cannot_work(host, words, cause):
-    done = host(*sign(), "--admit", "link", *words)
-    assert (done.code, done.server) == (2, None)
-    assert cause in done.errors[0]
-    assert LINK.search(host(*sign(admit="ticket"), "--admit", "link").out)  # The folder has not taken the open run.
+def test_an_open_run_stays_as_it_was_signed(host):
+    refused = host(*sign(), "--admit", "link")
+    assert (refused.code, refused.server) == (2, None)
+    assert "no link protects it" in refused.errors[0]
+    assert not Path("server/run.toml").exists()  # A plain restart would serve it.
+    for words in (), ("--admit", "open"):
+        said = host(*sign(), *words).out
+        assert ("This run is open" in said, "#key=" in said) == (True, False)
 
 
 @pytest.mark.parametrize("url", ["http://run.example.org:8080/", "https://run.example.org/"])
@@ -71,32 +75,103 @@ def test_the_host_says_what_plain_http_means_for_a_browser(host, monkeypatch, ur
     assert ("steal the link from a browser" in said) == url.startswith("http:")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("command", ["manifest new", "plan -o run.toml"])
-def test_a_manifest_for_a_link_says_how_to_get_the_link(host, capsys, command):
-    assert run([*command.split(), *PLANNED, "--admit", "link"]) == 0
-    assert "atoll host --manifest FILE --admit link" in " ".join("".join(capsys.readouterr()).split())
+def create(**options):
+    import torch
+
+    atoll.create_run(torch.nn.Linear(2, 2), overwrite=True, **options)
+
+
+def draft(command, *words):
+    assert run([*command.split(), *PLANNED, "--force", *words]) == 0
+    assert run(["manifest", "sign", "run.toml", "--key", "owner.key"]) == 0
+
+
+def by_hand():
+    Path("run.toml").write_text('name = "reef"\ndata.source = "private"\n')
+    assert run(["manifest", "sign", "run.toml", "--key", "owner.key"]) == 0
+
+
+def edited():
+    draft("manifest new")
+    Path("run.toml").write_text(Path("run.toml").read_text().replace('name = "run"', 'name = "reef"'))
+    assert run(["manifest", "sign", "run.toml", "--key", "owner.key"]) == 0
+
+
+def host_elsewhere(host):
+    """Serve a copy of what the manual says to copy, which leaves the owner's key behind."""
+    shutil.copytree("run.files", "copy/run.files", dirs_exist_ok=True)
+    shutil.copy("run.toml", "copy")
+    Path("owner.key").unlink()
+    return host("--manifest", "copy/run.toml").out
+
+
+@pytest.mark.slow_after(2)
+@pytest.mark.parametrize(
+    "make",
+    [create, lambda: draft("manifest new"), lambda: draft("plan -o run.toml"), by_hand, edited],
+    ids=["create_run", "manifest new", "plan", "by hand", "edited"],
+)
+def test_a_manifest_brings_its_link_to_a_server_without_the_key(host, make):
+    make()
+    said = host_elsewhere(host)
+    manifest, link = Manifest.load("server/run.toml"), LinkFiles(Path("server")).read()
+    assert manifest.access.admit == "ticket"
+    assert link.is_genuine(manifest.run_id, manifest.owner)
+    assert link.issue.ticket.names(load_identity("server/identity.key").peer_id)
+    assert f"#key={link.secret}" in said.splitlines()[-1]
+    assert not Path("copy/run.files/server").stat().st_mode & 0o077
 
 
 @pytest.mark.parametrize(
-    ("admit", "words", "who"),
-    [
-        ("open", ["--public-name", "run.example.org"], "who finds this server"),
-        ("open", ["--listen", "{port}"], "in your network"),
-        ("open", [], None),
-        ("ticket", ["--public-name", "run.example.org"], None),
-    ],
+    "make",
+    [lambda: create(admit="ticket"), lambda: draft("manifest new", "--admit", "ticket")],
+    ids=["create_run", "manifest new"],
 )
-def test_an_open_run_says_what_it_shares_before_it_serves(host, monkeypatch, capsys, admit, words, who):
-    async def serve(server, on_serving, warn):
-        said.append(capsys.readouterr().err)
-        return 0
+def test_with_personal_tickets_the_link_admits_nobody(host, make):
+    draft("manifest new")  # It leaves a link behind, and may have the same run id.
+    make()
+    said = host_elsewhere(host)
+    assert ("only opens the page" in said, "INVITATION" in said.splitlines()[-1]) == (True, True)
+    assert not LinkFiles(Path("server")).is_private
+    assert LINK.findall(said) == [Path("server/link").read_text().strip()]
 
-    said = []
-    monkeypatch.setattr(host_steps, "serve", serve)
-    ports = ["--public-name", "127.0.0.1", "--http", "off", "--skip-check"]
-    if "--listen" not in words:
-        ports += ["--listen", f"127.0.0.1:{host.port}"]
-    host(*sign(admit=admit), *ports, *(word.format(port=host.port) for word in words), is_first=False)
-    assert (WARNING in said[0]) == (who is not None)
-    assert who is None or re.search(rf"anybody {who} {WARNING} \d+ files?; .*--admit link", said[0])
+
+def test_a_server_with_an_identity_of_its_own_stays_closed(host):
+    create()
+    Path("server").mkdir()
+    Path("server/identity.key").touch(0o600)
+    Path("server/identity.key").write_bytes(OWNER.marshal())
+    assert "only opens the page" in host("--manifest", "run.toml").out
+    assert "Only those with the link can join" in host("--manifest", "run.toml", "--key", "owner.key").out
+
+
+def test_a_run_that_cannot_be_private_is_refused_with_both_choices(capsys, host):
+    assert run(["manifest", "new", *PLANNED, "--protocol", "2"]) == 2
+    assert re.search("private link, or give --admit open", capsys.readouterr().err)
+
+
+@pytest.mark.slow
+def test_an_open_run_resumes_open_and_is_followed_by_a_private_one(host):
+    assert host(*PLANNED, "--admit", "open").code == 0
+    stored = json.loads(Path("server/host.json").read_text())
+    del stored["planned"]["admit"]  # Up to 0.11.0, it was the default.
+    Path("server/host.json").write_text(json.dumps(stored))
+    for words in (), ("--admit", "open"):
+        assert "This run is open" in host(*PLANNED, *words).out
+    assert "once it is restarted with the link" in host(*PLANNED, "--after", "server", state="next").out
+    assert Manifest.load("next/run.toml").access.admit == "ticket"
+
+
+@pytest.mark.parametrize("name", ["127.0.0.1", "localhost"])
+def test_a_trial_listens_on_loopback_until_it_gets_a_public_name(host, name):
+    http = free_port()
+    ports = "--listen", host.port, "--http", f"*:{http}"
+    trial = host(*sign(), "--public-name", name, *ports, is_first=False).server.bootstrap
+    assert {f"--listen=127.0.0.1:{host.port}", f"--http=127.0.0.1:{http}"} <= set(trial)
+    public = host("--public-name", "run.example.org", "--skip-check", is_first=False).server.bootstrap
+    assert {f"--listen={host.port}", f"--http=*:{http}"} <= set(public)
+
+
+def test_a_trial_without_ports_listens_on_loopback():
+    served = ServerOptions().as_served(Multiaddr.parse("/ip4/127.0.0.1/tcp/31337"))
+    assert (served.listen, served.http) == (["127.0.0.1:31337"], "127.0.0.1:8080")

@@ -105,7 +105,7 @@ def test_a_refusal_names_the_tunnel(home, router):
 
 
 def test_a_tunnel_is_the_servers_address_and_its_traffic_is_stated(host):
-    run = "--preset=demo", "--gpu=cpu", "--tokens=1M", "--data=private", "--http", free_port()
+    run = "--preset=demo", "--gpu=cpu", "--tokens=1M", "--data=private", "--admit=open", "--http", free_port()
     first = host(*run, "--public-name", "https://run.example.org/", "--skip-check")
     assert "--announce=/dns/run.example.org/tcp/443/wss" in first.server.bootstrap
     assert "--max-upload" in first.err

@@ -17,12 +17,12 @@ from atoll.__main__ import run
 from atoll.monitoring.updates import Lock
 from atoll.monitoring.web import FILES, create_app
 from atoll.node.lookup import resolver
-from atoll.node.lookup.hosted_links import note_folder
 from atoll.node.monitor.command_warnings import begin_command
 from atoll.node.runtime.joining import address_to_join, read_address, service_address
 from atoll.protocol.base.errors import AddressError, NetworkError, PagePrivate
 from atoll.protocol.base.state_folder import StateFolder
 from atoll.protocol.libp2p.peers import shortcuts
+from atoll.protocol.watch.hosted_links import note_folder
 from atoll.protocol.watch.link_files import LinkFiles
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer

@@ -54,7 +54,7 @@ def test_a_monitor_that_has_run_for_long_restarts_at_once():
         return 0, ""
 
     override(watch, "_run_process", run_process)
-    override(watch, "_lock", lambda sources: None)
+    override(watch, "_lock", lambda sources, texts: None)
     sources, settings = SimpleNamespace(folder=Path("state")), msgspec.defstruct("Settings", ["lock"])(None)
-    run_without_waiting(watch._supervise(sources, settings, lambda _, source, message: warnings.append(message)))
+    run_without_waiting(watch._supervise(sources, None, settings, lambda _, source, message: warnings.append(message)))
     assert [int(re.search(r"in (\d+) s", message)[1]) for message in warnings] == [2, 4, 8, 2, 4]
