@@ -7,6 +7,7 @@ so that a remembered value applies, or else the default of the command that rece
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from typing import Any, Self, get_type_hints
