@@ -42,6 +42,7 @@ def sign(folder: Path, weights: list[str], *, is_adjacent: bool) -> Manifest:
     sources = [f"--data=hf://{NAME}/{number}:{weight}" for number, weight in enumerate(weights)]
     new = [
         "new",
+        "--admit=open",
         *(sources or ["--data", f"hf://{NAME}"]),
         *["--epochs=1"] * bool(sources),
         "--set",

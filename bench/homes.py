@@ -54,7 +54,7 @@ def plan_of(options: argparse.Namespace, ports: int, helper: float = 0.0, relaye
     ]
     values: dict[str, Any] = {"preset": options.preset, "machines": machines, "tokens": 10**8, "rtt": "0s"}
     values |= {"batch": 1, "inner_steps": 2, "fragments": 1, "overlap": 0, "codec": options.codec}
-    values["settings"] = options.set
+    values |= {"settings": options.set, "admit": "open"}
     values["relayed"] = relayed if counts[True] else None
     return make_plan(PlanOptions.read(values | {"helper_rate": f"{helper}Mbit" if helper else None}))
 

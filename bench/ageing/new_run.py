@@ -34,6 +34,7 @@ def prepare(here: Any, state: Path, commits: int, settings: Sequence[str]) -> Ma
 
     listen = driver.free_address()
     serving = ["--public-name", listen, "--listen", listen, "--http", "127.0.0.1:0", "--no-observer"]
+    plan += ["--admit", "open"]  # The commits that are written for it carry no badges.
     run_atoll(here, "host", "--state", state, *plan, *serving, "--service", "systemd")
     return Manifest.load(state / "run.toml")
 

@@ -120,9 +120,9 @@ def _train_hosted(folder: Path, options: list[str], picture: Path | None = None)
         nodes = [server.start_node(index) for index in range(2)]
         if picture is not None:
             server.wait_until(lambda: server.page()["done"] >= PICTURED_AT)
-            _take_picture(server.url, picture)
+            _take_picture(server.link, picture)
         server.wait_until(lambda: all(node.code is not None for node in nodes))
-        question = ["generate", server.url, "--chat", "--temperature", "0", "--prompt", UNRELATED_PROMPT, "-n", "32"]
+        question = ["generate", server.link, "--chat", "--temperature", "0", "--prompt", UNRELATED_PROMPT, "-n", "32"]
         subprocess.run([sys.executable, "-m", "atoll", *question], env=first_use(folder), stdout=sys.stderr, check=True)
         seconds = time.monotonic() - began
         server.wait_until(lambda: "has finished at" in server.log.read_text())

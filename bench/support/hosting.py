@@ -38,11 +38,15 @@ class Server:
     def log(self) -> Path:
         return self.folder / "host-log" / "output.log"
 
+    @property
+    def link(self) -> str:
+        return (self.folder / "host" / "link").read_text().strip()
+
     def start_node(self, index: int, options: Sequence[str] = ()) -> Child:
-        return start_node(self.family, self.folder, index, self.url, first_use(self.folder), options)
+        return start_node(self.family, self.folder, index, self.link, first_use(self.folder), options)
 
     def page(self) -> Row:
-        return json.loads(fetch(f"{self.url}api/run"))
+        return json.loads(fetch(f"{self.url}api/run", self.link))
 
     def wait_until(self, condition: Callable[[], object], seconds: float = math.inf) -> bool:
         """Return whether the condition has come true in time. Raises the error of a process that fails."""

@@ -58,7 +58,7 @@ class Rehearsal:
         self._here, self._internet = here, internet
         words = ["--preset", options.preset, "--data", "stdlib", "--tokens", str(options.tokens), "--nodes", str(NODES)]
         words += ["--gpu", "cpu", "--public-name", internet.addresses[0], *(f"--set={one}" for one in options.set)]
-        words += ["--every", "2"]  # The observer shares the cores with the nodes.
+        words += ["--admit", "open", "--every", "2"]  # The observer shares the cores with the nodes.
         self.server = self._start(0, "server", "host", *words, "--verbose")
         joining = re.compile(r"^    atoll node (\S+)", re.MULTILINE)
         self._address = self.server.wait("its address", lambda: joining.findall(self.server.out.read_text()))[0]

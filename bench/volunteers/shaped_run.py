@@ -99,6 +99,7 @@ class ShapedRun:
         words = ["--preset", "demo", "--data", "stdlib", "--batch", str(BATCH), "--context", str(CONTEXT)]
         words += ["--rtt", "0s", "--public-name", internet.addresses[0], "--no-helper", "--http", "off"]
         words += ["--step-time", f"{STEP_SECONDS}s", "--observer", "--max-tokens", "16384"]
+        words += ["--admit", "open"]
         self.server = self._start(0, "server", ["host", *words, *plan], {})
         joining = re.compile(r"^    atoll node (\S+)", re.MULTILINE)
         address = self.server.wait("its address", lambda: joining.findall(self.server.out.read_text()))[0]

@@ -136,7 +136,7 @@ class DataConfig(Table):
     """The share of the budget's tokens that is not padding. Signing renews it. It is only used to show real tokens."""
     system_prompt: str | None = Field(default=None, max_length=MAX_SYSTEM_PROMPT)
     """The system prompt with which all conversations begin, for exports and ``atoll generate --chat``. Signing finds
-    it in an open run, unless it is given or empty. It does not change what is trained."""
+    it, unless it is given or empty, or strangers could read it but not the data. It does not change what is trained."""
     too_small: bool | None = None
     """Whether a source can spare no validation data, so that this is trained too. Signing computes it. It is only
     used in the model card."""

@@ -14,6 +14,7 @@ import msgspec
 
 from atoll.monitoring.options import url_of
 from atoll.monitoring.updates import Settings
+from atoll.protocol.wire.private_link import split_link, view_token
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 # Chromium may resolve no name, so a page that needs the internet fails.
@@ -43,9 +44,11 @@ def open_page(browser, url, **options):
     return page, problems
 
 
-def fetch(url):
-    """Return the body of a URL on this machine as text, without using a proxy."""
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=60) as response:
+def fetch(url, link=""):
+    """Return the body of a URL on this machine as text, without using a proxy. ``link`` opens a private page."""
+    secret = split_link(link)[1]
+    request = urllib.request.Request(url, headers={"Authorization": f"Bearer {view_token(secret)}"} if secret else {})
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60) as response:
         return response.read().decode()
 
 

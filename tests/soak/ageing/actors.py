@@ -67,7 +67,13 @@ class HostedRun:
         """Plan and start the run, and wait for its first commit."""
         write_shards(self.here.folder / "data")
         listen = free_address()
-        plan = [*TINY, "--data", self.here.folder / "data", *(f"--set={setting}" for setting in self._settings)]
+        plan = [
+            *TINY,
+            "--admit=open",
+            "--data",
+            self.here.folder / "data",
+            *(f"--set={setting}" for setting in self._settings),
+        ]
         self.start_host(*plan, "--public-name", listen, "--listen", listen, "--http", self._http, "--device", "cpu")
         self.host.wait("its address", lambda: self.is_serving or is_interrupted())
         if is_interrupted():
