@@ -70,6 +70,7 @@ from atoll.node.training.learner import Learner
 from atoll.node.training.optim import rate
 from atoll.protocol.diloco.outer_step import outer_step
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sync.locations import located_tables, location_of
 from atoll.protocol.wire.messages import Span
 
 from .support import first_screen, lost_averages
@@ -115,7 +116,7 @@ class Run:
         command("manifest", "new", "-o", file, "--data", self.data, "--context", 128, *options)
         command("manifest", "sign", file, "--key", folder / "owner.key")
         self.manifest = Manifest.load(file)
-        self.tables = Tables.of(self.manifest.model_dump())
+        self.tables = Tables.of(located_tables(self.manifest.model_dump()))
         self.spec = spec_of(self.tables.model)
         self.samples = open_samples(self.tables.data, self.spec)
         self.validation = self.samples.validation()
@@ -263,7 +264,7 @@ def measure_chat(folder: Path) -> Row:
         save_strategy="no",
     )
     data = Dataset.from_list([{"input_ids": ids.tolist(), "labels": labels.tolist()} for ids, labels in examples])
-    tokenizer = AutoTokenizer.from_pretrained(run.manifest.model["name"])
+    tokenizer = AutoTokenizer.from_pretrained(location_of(str(run.manifest.model["name"])))
     with contextlib.redirect_stdout(sys.stderr):
         row["trl_steps"] = (
             SFTTrainer(model, settings, train_dataset=data, processing_class=tokenizer).train().global_step

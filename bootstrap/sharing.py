@@ -59,7 +59,7 @@ def unshared_data(manifest: Manifest, has_peers: bool) -> str | None:
     unless = ", unless another bootstrap peer shares it" if has_peers else ""
     return (
         f"volunteers cannot get this run's data{unless}: a node without its own copy (`atoll node --data`) exits with "
-        "code 5; add --share-data, followed by the data's path if it is not where the manifest says"
+        "code 5; add --share-data, followed by the data's path if it has moved since signing"
     )
 
 
@@ -71,7 +71,7 @@ def shared_data(
     Args:
         manifest: The run's manifest.
         folder: The folder of pinned files, which holds the list of data files.
-        paths: Where the data is. By default, it is where the manifest says.
+        paths: Where the data is. By default, it is where it was signed.
         say: Prints a line of progress.
 
     Raises:
@@ -140,8 +140,8 @@ class PhaseFiles:
         server: Serves the files.
         folder: The state folder.
         pinned: The folder of the files that the first manifest pins.
-        paths: Where the operator keeps data. If it is empty, the paths that the owner signed are searched. With None,
-            only the lists of files are served.
+        paths: Where the operator keeps data. If it is empty, the data is looked for where it was signed. With
+            None, only the lists of files are served.
         say: Prints a line of progress.
         warn: Tells the organiser that a data file has changed. By default, ``say`` does.
     """

@@ -34,6 +34,7 @@ from atoll.node.training.evaluate import Evaluator
 from atoll.node.training.learner import Learner
 from atoll.protocol.base.event_log import EVENT_FILE
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sync.locations import located_tables
 
 from ..support.common import Failed, Row, end_on_sigterm, read_rows, stamp, write_rows
 from ..support.network import Unavailable
@@ -118,7 +119,7 @@ def alone(text: str, tokens: int, factor: float, momentum: float) -> Curve:
     """Train the manifest's model in this process, with its learning rates times ``factor`` and this momentum."""
     torch.set_num_threads(1)
     manifest = Manifest.from_toml(text)
-    tables = Tables.of(manifest.model_dump())
+    tables = Tables.of(located_tables(manifest.model_dump()))
     rates = {"lr": factor * tables.inner.lr, "adamw_lr": factor * tables.inner.adamw_lr}
     inner = tables.inner.model_copy(update=rates | {"batch": manifest.batch, "momentum": momentum})
     each = manifest.batch * tables.model.context

@@ -170,7 +170,7 @@ def _local_data(found: Checkpoint, paths: list[str] | None, val_paths: list[str]
 
     if not found.provenance.data:
         raise UsageError("this checkpoint does not record its data; give the run's address or a state folder")
-    data = DataConfig.from_table(found.provenance.data)
+    data = DataConfig.from_table(found.provenance.data).located()
     if data.source in ("stdlib", "hub"):
         if paths or val_paths:
             raise UsageError(f"--data is for runs on local files; this one trains on {data.source}, so leave it out")

@@ -177,9 +177,11 @@ def check(file: FileArgument) -> int:
 def _read(file: Path) -> dict[str, Any]:
     from atoll.node.organiser.drafts.manifest_draft import naming
     from atoll.protocol.rules.manifest import read_manifest_file, read_toml
+    from atoll.protocol.sync.files import files_beside
+    from atoll.protocol.sync.locations import located_tables
 
     with naming(file):
-        return read_toml(read_manifest_file(file))
+        return located_tables(read_toml(read_manifest_file(file)), files_beside(file))
 
 
 def _load(file: Path, *, digest: bool = True) -> Manifest:

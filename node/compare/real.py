@@ -24,6 +24,7 @@ from atoll.node.swarm.table import exit_text
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.host_limits import cores
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sync.locations import with_aliases
 from atoll.protocol.wire.identity import load_or_create_identity
 
 from .scenario import Scenario
@@ -160,12 +161,14 @@ def run_real(
     rates = {"lr": inner.lr * scenario.rate, "adamw_lr": inner.adamw_lr * scenario.rate}
     every = max(manifest.outer_steps // POINTS, 1)
     manifest = manifest.replace(inner=rates, state={"checkpoint_every": every})
-    manifest = manifest.sign(load_or_create_identity(folder / "owner.key"))
+    text = text_of(manifest)
+    owner = load_or_create_identity(folder / "owner.key")
+    manifest = with_aliases(manifest, owner).sign(owner)
     (folder / "manifest.toml").write_text(manifest.to_toml(), "utf-8")
     with Interrupts() as interrupts, Family() as family:
         nodes = _Nodes(family, interrupts, folder)
         try:
-            nodes.start(scenario.peers, text_of(manifest))
+            nodes.start(scenario.peers, text)
             nodes.watch(manifest, on_progress)
         except BaseException:
             # Use SIGTERM, because a killed node leaves its daemon's sockets behind.

@@ -21,6 +21,7 @@ from atoll.node.models.config import AnyModelConfig, DataConfig
 from atoll.node.models.data_config import MAX_SYSTEM_PROMPT
 from atoll.protocol.base.errors import DataError, UsageError
 from atoll.protocol.sync.file_list import SEPARATOR, OnProgress, local_paths, parse_index
+from atoll.protocol.sync.locations import is_alias
 
 from . import hub, text
 from .cache import write_atomically
@@ -83,8 +84,11 @@ def as_list(paths: Paths | None) -> list[str]:
 
 
 def absolute(paths: Paths | None) -> list[str]:
-    """Return local paths as absolute paths, and Hub names as they are."""
-    return [p if p.startswith(hub.SCHEME) else os.path.abspath(os.path.expanduser(p)) for p in as_list(paths)]
+    """Return local paths as absolute paths, and Hub names and aliases as they are."""
+    return [
+        path if path.startswith(hub.SCHEME) or is_alias(path) else os.path.abspath(os.path.expanduser(path))
+        for path in as_list(paths)
+    ]
 
 
 def join_paths(paths: Paths | None) -> str | None:

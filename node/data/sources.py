@@ -141,7 +141,8 @@ def _names(paths: Sequence[str]) -> list[str]:
     short_names = [_short_name(path) for path in paths]
     names = []
     for path, name in zip(paths, short_names, strict=True):
-        if short_names.count(name) > 1:  # "en/train" and "de/train" need their folders.
+        # "en/train" and "de/train" need their folders. Local ones are numbered instead, because the index is served.
+        if short_names.count(name) > 1 and path.startswith(SCHEME):
             name = "/".join(PurePosixPath(path).parts[-2:]).lstrip("/")
         names.append(name[-44:])
     return [f"{name}-{at + 1}" if names.count(name) > 1 or not name else name for at, name in enumerate(names)]

@@ -13,6 +13,7 @@ from blake3 import blake3
 from atoll.protocol.base.errors import DataError, why_unreadable
 from atoll.protocol.base.filesystem import check_visible
 from atoll.protocol.sync.file_list import hash_range, hub_hint
+from atoll.protocol.sync.locations import check_located
 from atoll.protocol.wire.identity import Ed25519Signer
 
 from .holdout import File
@@ -101,6 +102,7 @@ def refuse_keys(path: Path) -> None:
 
 
 def _candidates(path: Path) -> tuple[Path, list[tuple[str, Path]]]:
+    check_located(path)
     try:
         path = Path(os.path.expanduser(path))
         check_visible(path)

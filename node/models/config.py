@@ -56,7 +56,7 @@ class _ModelFiles(Table):
     tokenizer_hash: str | None = Field(default=None, pattern=SHA256)
     """The SHA-256 of the list of the tokenizer's files and their hashes."""
     init_from: str | None = None
-    """The checkpoint or adapter that the trained tensors start from. Only signing reads this path."""
+    """The checkpoint or adapter that the trained tensors start from. Signing replaces the path by an alias."""
     initial_hash: str | None = Field(default=None, pattern=SHA256)
     """The SHA-256 of the list that pins those initial weights, which the run's peers serve."""
     cuts: str | None = Field(default=None, pattern=r"^[1-9]\d{0,3}(,[1-9]\d{0,3}){0,62}$")
@@ -176,7 +176,7 @@ class HFModelConfig(_ModelFiles):
     source: Literal["hf"]
     """``hf`` selects a Hugging Face model. Without this field, the model is the built-in transformer."""
     name: str = Field(min_length=1)
-    """The model's Hub name, or the organiser's folder. Only signing reads a folder."""
+    """The model's Hub name, or the organiser's folder. Signing replaces a folder by an alias."""
     revision: str | None = Field(default=None, pattern=REVISION)
     """The Hub commit of the model. Without it, the run's peers serve the model."""
     config_hash: str | None = Field(default=None, pattern=SHA256)

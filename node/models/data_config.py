@@ -6,11 +6,13 @@ import math
 import re
 from collections.abc import Mapping
 from fractions import Fraction
+from pathlib import Path
 from typing import Any, Literal, Self
 
 from pydantic import Field, field_validator, model_validator
 
 from atoll.node.hub.access import REVISION
+from atoll.protocol.sync.locations import located
 
 from .table import Table, validated
 
@@ -73,7 +75,7 @@ class DataConfig(Table):
     source: Literal["stdlib", "text", "files", "hub", "private"] = "stdlib"
     """``stdlib`` (Python's sources), ``text`` (small plain text), ``files``, ``hub``, or ``private`` (own files)."""
     path: str | None = None
-    """The organiser's folder or file, or hf://NAME; | separates several. Nodes never read a local path named here."""
+    """The organiser's folder or file, or hf://NAME; | separates several. Signing replaces a local path by an alias."""
     files: str | None = Field(default=None, pattern=r"^[0-9a-f]{64}$")
     """The hash of the list of files and their hashes. Signing computes it."""
     python: str | None = None
@@ -190,6 +192,11 @@ class DataConfig(Table):
         if self.columns is not None and self.text_field is not None:
             raise ValueError("columns and text_field both choose the columns; give only one of them")
         return self
+
+    def located(self, *folders: Path | None) -> DataConfig:
+        """Return a copy with the paths at which this machine has signed the data. ``folders`` hold pinned files."""
+        paths = {"source": self.source, "path": self.path, "val_path": self.val_path}
+        return self.model_copy(update=located(paths, *folders))
 
     @property
     def is_sharded(self) -> bool:

@@ -28,7 +28,7 @@ _FORM = 'write one prompt on a line, as plain text or like {"prompt": "When is h
 
 def data_paths(manifest: Manifest) -> list[str]:
     """Return the paths of a run's training and validation data."""
-    data = DataConfig.from_table(manifest.data)
+    data = DataConfig.from_table(manifest.data).located()
     return split_paths(data.path) + split_paths(data.val_path)
 
 

@@ -40,6 +40,7 @@ from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.base.units import format_duration
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.file_list import split_paths
+from atoll.protocol.sync.locations import with_aliases
 
 from . import table
 from .budget import SLOW_DEMO, Costs, Plan, demo_rounds, plan_rounds
@@ -296,9 +297,10 @@ def _plan(run: _Run, manifest: Manifest) -> tuple[Manifest, Plan]:
             run.say(line)
         for warning in warnings:
             run.warn(warning)
-    manifest = manifest.sign(load_or_create_identity(run.out / "owner.key"))
+    owner = load_or_create_identity(run.out / "owner.key")
     publish(list(read_model_table(manifest.model).pins().values()), files_beside(run.out / "manifest.toml"))
     pinning.publish(DataConfig.from_table(manifest.data), run.out / "manifest.files")
+    manifest = with_aliases(manifest, owner, run.out / "manifest.files").sign(owner)
     (run.out / "manifest.toml").write_text(to_toml(manifest), "utf-8")
     draft.unlink()
     return manifest, plan

@@ -243,7 +243,7 @@ async def upload(
         manifest: The phase's manifest, which need not be signed.
         peer: The bootstrap peer.
         files: The folder of the files that the manifest pins.
-        paths: Where the data is. By default, it is where the manifest says.
+        paths: Where the data is. By default, it is where it was signed.
         on_progress: Called with the bytes of data that the peer has, and their total.
 
     Raises:

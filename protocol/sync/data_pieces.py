@@ -12,6 +12,7 @@ from blake3 import blake3
 from atoll.protocol.base.errors import DataError
 
 from .file_list import OnProgress, local_paths, locate, locate_text, parse_index, parse_text_list
+from .locations import located
 
 LOCAL_SOURCES = ("text", "files")
 """The values of ``data.source`` whose files a peer can share."""
@@ -58,13 +59,14 @@ def locate_pieces(
     on_progress: OnProgress = lambda done, total: None,
     pinned: Path | None = None,
 ) -> list[SharedRange]:
-    """Find and verify every piece of a list under ``paths``, or else under the paths that the table names.
+    """Find and verify every piece of a list under ``paths``, or else where the table's data was signed.
 
-    ``pinned`` is the folder of pinned files, which holds the files that were converted.
+    ``pinned`` is the folder of pinned files, which holds the files that were converted, and those locations.
 
     Raises:
         DataError: A file is missing, or differs from the pinned one.
     """
+    data = located(data, pinned)
     if data.get("source") == "text":
         digests = parse_text_list(listing)
         found = locate_text(digests, paths or [Path(str(data.get("path", "")))])

@@ -25,13 +25,12 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.wire.messages import Natural
 
 from .files import Hasher
+from .locations import SCHEME as SCHEME
+from .locations import SEPARATOR as SEPARATOR
+from .locations import check_located
 
 MAX_LIST = 1 << 27
 """Bytes in the largest file list."""
-SEPARATOR = "|"
-"""Separates several paths in one field of the ``[data]`` table."""
-SCHEME = "hf://"
-"""Begins a path on the Hugging Face Hub."""
 CONVERTED = "converted"
 """The subfolder of a folder of pinned files with the plain forms of workbooks, documents and chat exports."""
 RENAMED_CANDIDATES = 4
@@ -135,6 +134,7 @@ def walk(root: Path) -> list[tuple[str, Path]]:
         DataError: ``root`` does not exist, or a folder cannot be listed.
     """
     root = Path(os.path.expanduser(root))
+    check_located(root)
     found, seen = [], set()
 
     def on_error(error: OSError) -> None:

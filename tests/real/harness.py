@@ -27,6 +27,7 @@ from bench.support.network import enter
 from atoll.node.monitor.events import EVENT_FILE, Event, EventTail
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sync.locations import location_of
 from atoll.protocol.wire.identity import Ed25519Signer
 
 from ..recomputed_averages import Found, Means, read_commit
@@ -104,7 +105,7 @@ def small_manifest(data: Path, **sections: Any) -> Manifest:
 
 def lies_at(manifest: Manifest) -> list[str]:
     """What tells a node where the run's text lies: it does not go by what the manifest names."""
-    return ["--data", str(manifest.data["path"])] if "path" in manifest.data else []
+    return ["--data", location_of(str(manifest.data["path"]))] if "path" in manifest.data else []
 
 
 @dataclass

@@ -67,7 +67,7 @@ def test_the_doctor_fails_like_a_node_that_cannot_get_the_files(tmp_path, monkey
             (second := HostFolder(tmp_path / "second")).path.mkdir()
             scratch = Path(tempfile.mkdtemp(dir=tmp_path))
             await copy_run(RunAddress.parse(address), second, scratch, None, lambda manifest: None, print)
-            assert sorted(os.listdir(second.files)) == sorted(os.listdir(tmp_path / "run.files"))
+            assert set(os.listdir(second.files)) == set(os.listdir(tmp_path / "run.files")) - {"locations.jsonl"}
             weights = hashlib.sha256((model / "model.safetensors").read_bytes()).hexdigest()
             (tmp_path / "run.files" / weights).unlink()
             assert await examine(address) == 4

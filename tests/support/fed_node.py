@@ -23,7 +23,7 @@ class FedNode:
             folder=folder,
             manifest=manifest,
             model=read_model_table(manifest.model),
-            data=DataConfig.from_table(manifest.data),
+            data=DataConfig.from_table(manifest.data).located(),
             signer=SimpleNamespace(peer_id=name),
             store=SimpleNamespace(seen=SimpleNamespace(height=0)),
             transport=SimpleNamespace(now=time.monotonic, contacts=list),

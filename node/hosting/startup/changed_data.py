@@ -77,7 +77,7 @@ def check_data(host: Host) -> None:
 
 def _added_file(host: Host, manifest: Manifest) -> Path | None:
     """Return a new file of the same kind as the pinned ones. Raises :class:`DataChanged` if one of those differs."""
-    data = DataConfig.from_table(manifest.data)
+    data = DataConfig.from_table(manifest.data).located(host.folder.files)
     name = Path(str(data.files)).name
     folder = host.folder.files if (host.folder.files / name).exists() else host.folder.uploads
     pinned_at = (folder / name).stat().st_mtime_ns
@@ -91,7 +91,7 @@ def _added_file(host: Host, manifest: Manifest) -> Path | None:
     listing = read_list(manifest.data, folder)
     if data.source == "text":
         listed = []
-        pinned = {piece.path for piece in locate_pieces(manifest.data, listing, ())}
+        pinned = {piece.path for piece in locate_pieces(manifest.data, listing, roots)}
     else:
         listed = parse_index(listing)
         pinned = set(locate_copy(listed, roots, folder=folder))

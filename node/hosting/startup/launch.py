@@ -16,6 +16,7 @@ from atoll.node.organiser.exports.hub_upload import check_upload
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES
 from atoll.protocol.sync.file_list import split_paths
+from atoll.protocol.sync.locations import adopt
 from atoll.protocol.wire.address import Multiaddr, announce_addresses
 
 from .. import notifying, service
@@ -47,6 +48,7 @@ def server_for(ready: ReadyHost) -> Server:
     summary = ready.summary
     manifest = summary.manifest
     command_line = host.command_line
+    adopt(host.folder.files)  # In a container, the tuner and `atoll run` have another state home than signing had.
     observing = observer_options(host, manifest, summary.no_observer)
     # The options that came from variables are among the words, and the others are not meant for these peers.
     variables = {*command_line.variables("bootstrap"), *command_line.variables("observe")}
@@ -114,7 +116,7 @@ def write_service(ready: ReadyHost) -> Service:
     if host.given.call.service == "launchd":
         return service.write_server_agent(host.folder, manifest.run_id.hex())
 
-    mounts = _mounts(options, manifest)
+    mounts = _mounts(options, manifest, host.folder.files)
     written = service.write_compose(host.folder, manifest.run_id.hex(), mounts, needs_login=options.publish is not None)
     if options.on_checkpoint:
         print_warning(f"the image lacks the program of --on-checkpoint; add it in {host.folder.path}/image/Dockerfile")
@@ -129,10 +131,10 @@ def _give_old_hours_a_zone(host: Host) -> None:
         host.settings.hours = hours
 
 
-def _mounts(options: ServerOptions, manifest: Manifest) -> dict[Path, bool]:
+def _mounts(options: ServerOptions, manifest: Manifest, pinned: Path) -> dict[Path, bool]:
     """Return the paths that a container needs besides the state folder, and whether it writes to each."""
     data = []
-    config = DataConfig.from_table(manifest.data)
+    config = DataConfig.from_table(manifest.data).located(pinned)
     if config.source in LOCAL_SOURCES:
         named = split_paths(config.path) + split_paths(config.val_path)
         data = local_paths(options.data) or named

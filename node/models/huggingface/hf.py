@@ -23,6 +23,7 @@ from atoll.node.hub.access import cache_home, check_space
 from atoll.protocol.base.errors import ConfigError
 from atoll.protocol.base.vectors import pieces
 from atoll.protocol.diloco.initial_weights import TensorSpec
+from atoll.protocol.sync.locations import without_tag
 
 from ..config import HFModelConfig
 from ..files import Pin, cache_errors, folder_of, new_file
@@ -100,7 +101,8 @@ class HFSpec(ModelSpec):
     def summary(self) -> str:
         config = self.config
         revision = f" at {config.revision[:12]}" if config.revision else ""
-        return f"{config.name}{revision}{', from scratch' if config.from_scratch else ''}, context {config.context}"
+        name = without_tag(config.name)
+        return f"{name}{revision}{', from scratch' if config.from_scratch else ''}, context {config.context}"
 
     @property
     def is_prepared(self) -> bool:

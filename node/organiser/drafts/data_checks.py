@@ -124,7 +124,7 @@ def epoch_for(model: AnyModelConfig, data: DataConfig, folder: Path | None = Non
     """Return :func:`measure_epoch` for a pinned model and pinned data."""
     if isinstance(model, ModuleConfig):
         return None
-    return measure_epoch(data, spec_of(model).tokenizer_folder(), model.context, _index(data, folder))
+    return measure_epoch(data.located(folder), spec_of(model).tokenizer_folder(), model.context, _index(data, folder))
 
 
 def epoch_limit(manifest: Manifest, epoch: float | None) -> float:
@@ -270,7 +270,7 @@ def privacy_warnings(manifest: Manifest, *folders: Path | None) -> list[str]:
     """Return a warning if a run shares private parts of mail or chats. One of ``folders`` may hold its file list."""
     if is_module(manifest.model):
         return []
-    data = DataConfig.from_table(manifest.data)
+    data = DataConfig.from_table(manifest.data).located(*folders)
     return export_warnings(data, read_pinned(data, *(folder / str(data.files) for folder in folders if folder)))
 
 
@@ -278,14 +278,14 @@ def sharing_notes(manifest: Manifest, *folders: Path) -> list[str]:
     """Return how to read the converted files that a run shares. One of ``folders`` may hold its file list."""
     if is_module(manifest.model):
         return []
-    data = DataConfig.from_table(manifest.data)
+    data = DataConfig.from_table(manifest.data).located(*folders)
     return conversion_notes(data, read_pinned(data, *(folder / str(data.files) for folder in folders)))
 
 
 def _reading_warnings(manifest: Manifest, folder: Path | None) -> list[str]:
     """Return warnings about a manifest that trains on the wrong tokens, or whose examples were counted otherwise."""
     tables = Tables.of(manifest.model_dump())
-    data, context = tables.data, tables.model.context
+    data, context = tables.data.located(folder), tables.model.context
     index = _index(data, folder)
     if index is not None and index.context not in (None, context):
         return [

@@ -22,7 +22,7 @@ from .summaries import Notes
 
 def lost_file_notes(tables: Tables, file: Path) -> Notes:
     """List the files that lose more than a quarter. The data of the manifest in ``file`` must be on this machine."""
-    data = tables.data
+    data = tables.data.located(files_beside(file))
     if data.spares_files or data.source not in ("text", "files"):
         return Notes()
     if data.source == "text":
@@ -37,7 +37,7 @@ def lost_file_notes(tables: Tables, file: Path) -> Notes:
 
 def _lost_of_index(tables: Tables, folder: Path) -> dict[str, float]:
     """Use the pinned index, because a new survey of the same folder may choose other files than its release did."""
-    data = tables.data
+    data = tables.data.located(folder)
     content = read_pinned(data, folder / str(data.files))
     if content is None:
         return {}

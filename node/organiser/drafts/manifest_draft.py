@@ -23,6 +23,7 @@ from atoll.protocol.base.errors import ManifestError, VersionError
 from atoll.protocol.rules.inner_optimizers import MUON, inner_optimizer
 from atoll.protocol.rules.manifest import Manifest, automatic, read_manifest_file, read_toml
 from atoll.protocol.sync.files import files_beside
+from atoll.protocol.sync.locations import located, located_tables
 
 from .data_checks import epoch_for, step_tokens, tokens_for
 from .flags import PLAIN_FLAGS
@@ -262,6 +263,7 @@ def read_draft(path: str | os.PathLike[str], data: Paths | None = None, *, diges
         raw = read_toml(read_manifest_file(path))
     if not automatic(raw):
         return Manifest.load(path)
+    raw = located_tables(raw, files_beside(Path(path)))
     if data is not None and isinstance(table := raw.get("data"), dict) and "path" in table:
         table["path"] = str(data) if table.get("source") == "text" and isinstance(data, Path) else join_paths(data)
     with naming(path):
@@ -276,6 +278,9 @@ def read_template(path: str | os.PathLike[str], data: Paths | None = None) -> Ma
     arguments and errors are those of :func:`read_draft`.
     """
     manifest = read_draft(path, data)
+    here = {name: located(getattr(manifest, name), files_beside(Path(path))) for name in ("data", "model")}
+    if here != {"data": manifest.data, "model": manifest.model}:
+        manifest = manifest.replace(**here)
     require_known_model(manifest.model)
     with naming(path), looking_in(files_beside(Path(path))):
         verify(manifest, trial=True)

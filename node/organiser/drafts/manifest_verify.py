@@ -165,6 +165,7 @@ def data_here(config: DataConfig, context: int, folder: Path | None = None) -> s
         context: The number of tokens in one sequence.
         folder: The manifest's folder of pinned files, which may hold the list of data files.
     """
+    config = config.located(folder)
     listed = read_pinned(config, *([folder / str(config.files)] if folder is not None else []))
     roots = local_paths(config.path, config.val_path)
     try:

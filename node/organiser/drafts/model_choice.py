@@ -19,6 +19,7 @@ from atoll.node.models.huggingface.lora import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from atoll.node.models.module_config import is_module
 from atoll.node.models.staged import uncut
 from atoll.protocol.base.errors import ConfigError, UsageError
+from atoll.protocol.sync.locations import located, location_of
 
 from ..exports.model_export import export_model, read_record
 from ..exports.saved_weights import read_weights
@@ -98,7 +99,7 @@ class ModelChoice:
             return {"source": "hf", "name": str(path)} | kept
         else:
             found = read_weights(path)
-            table = found.model.to_table()
+            table = located(found.model.to_table())
             _refuse_module(table, path)
             if self.lora is not None and "lora_rank" not in table:
                 return {"source": "hf", "name": str(_as_base(found)), "context": found.model.context}
@@ -136,7 +137,7 @@ def _frozen_base(model: AnyModelConfig) -> str:
     assert isinstance(model, HFModelConfig)
     base = uncut(model)
     assert isinstance(base, HFSpec)
-    return str(base.weights_folder()) if model.lora_rank or model.multimodal else model.name
+    return str(base.weights_folder()) if model.lora_rank or model.multimodal else location_of(model.name)
 
 
 def _as_base(checkpoint: Checkpoint) -> Path:

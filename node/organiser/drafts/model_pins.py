@@ -6,6 +6,7 @@ come first, so that a mistake is reported before the weights are downloaded.
 
 from __future__ import annotations
 
+import json
 import math
 import os
 import re
@@ -29,6 +30,7 @@ from atoll.node.models.module_config import ModuleConfig
 from atoll.node.models.staged import StagedSpec
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.base.errors import ConfigError, ManifestError
+from atoll.protocol.sync.locations import is_alias, without_tag
 
 from .scaling import inner_defaults as inner_defaults
 from .scaling import muon_rate as muon_rate
@@ -146,6 +148,11 @@ class _Source:
         self.name, revision = table[name_key], table.get(revision_key)
         self._folder = Path(os.path.expanduser(self.name))
         self._snapshot: Snapshot | None = None
+        if revision is None and is_alias(self.name):
+            raise ConfigError(
+                f"a signed manifest holds no paths, and this machine has no record of where {without_tag(self.name)} "
+                f"is; write the folder of the {kind} as {name_key} in [model]"
+            )
         if revision is None and os.path.isdir(self._folder):
             table[name_key] = str(self._folder.resolve())
             with files.cache_errors():
@@ -170,7 +177,21 @@ class _Source:
             with files.cache_errors(), path.open("rb") as file:
                 if file.read(len(LFS_POINTER)) == LFS_POINTER:
                     raise ConfigError(f"{path} is a Git LFS pointer, not the file itself; run `git lfs pull` there")
-        return files.add_part(paths)
+        with files.cache_errors(), tempfile.TemporaryDirectory() as folder:
+            return files.add_part({name: _without_paths(path, Path(folder)) for name, path in paths.items()})
+
+
+def _without_paths(file: Path, folder: Path) -> Path:
+    """Return a model's file, or a copy in ``folder`` without settings such as ``_name_or_path``, which no node uses."""
+    if not file.name.endswith("config.json"):
+        return file
+    settings = files.read_settings(file, f"the model's {file.name}")
+    public = files.without_unsafe(settings)
+    if public == settings:
+        return file
+    copy = folder / file.name
+    copy.write_text(json.dumps(public), "utf-8")
+    return copy
 
 
 def _is_gguf(name: str) -> bool:

@@ -15,6 +15,7 @@ from atoll.protocol.base.errors import ManifestError, UsageError
 from atoll.protocol.rules.manifest import AUTO, Manifest, read_manifest_file, read_toml
 from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.sync.files import files_beside
+from atoll.protocol.sync.locations import located_tables, with_aliases
 from atoll.protocol.wire.identity import load_or_create_identity
 
 from .fine_tuning import most_nodes
@@ -41,7 +42,7 @@ def sign_draft(file: Path, key: Path, amend: Callable[[Manifest], Manifest] = la
     """
     with naming(file), looking_in(files_beside(file)):
         text = read_manifest_file(file)
-        raw = read_toml(text)
+        raw = located_tables(read_toml(text), files_beside(file))
         folders = _data_paths(raw)
         for folder in folders:
             check_apart(folder, file)
@@ -54,7 +55,6 @@ def sign_draft(file: Path, key: Path, amend: Callable[[Manifest], Manifest] = la
         difference = data_here(tables.data, tables.model.context, files_beside(file))
         if difference is not None and any(map(os.path.exists, folders)):
             raise ManifestError(f"{difference}; to use the files that are there now, {anew(unsigned, 'data')}")
-        unsigned = amend(unsigned)
     is_key_new = not os.path.lexists(key)
     if is_key_new and raw.get("owner") not in (None, ""):
         raise UsageError(
@@ -67,12 +67,16 @@ def sign_draft(file: Path, key: Path, amend: Callable[[Manifest], Manifest] = la
             f"{file} belongs to {raw['owner']}, and {key} is the key of {owner.peer_id}; use the owner's key, or set "
             'owner = "" to make a new run from it'
         )
-    signed = unsigned.sign(owner)
+    # A manifest that was signed with its paths keeps its run id until it is edited.
+    is_unchanged = unsigned.sign(owner).signature == raw.get("signature")
+    public = unsigned if is_unchanged else with_aliases(unsigned, owner, files_beside(file))
+    with naming(file), looking_in(files_beside(file)):
+        signed = amend(public).sign(owner)
     with looking_in(files_beside(file)):
         served = publish(list(tables.model.pins().values()), files_beside(file))
     pinning.publish(tables.data, files_beside(file))
     write_manifest(file, with_values(text.decode(), signed))
-    filled = filled_fields(raw, signed)
+    filled = filled_fields(raw, signed.replace(data=unsigned.data, model=unsigned.model))
     notes = Notes([f"filled in {', '.join(filled)}"] if filled else [])
     notes.add(model_notes(signed, tables, most_nodes(signed, surveys[-1] if surveys else None)))
     notes.lines.append(data_line(tables))

@@ -28,6 +28,7 @@ from atoll.node.models.staged import StagedSpec
 from atoll.node.training.generate import GENERATION_CONFIG, base_generation_settings, generation_settings
 from atoll.protocol.base.errors import ResourceError, UsageError
 from atoll.protocol.sync.file_list import SCHEME, SEPARATOR, split_paths
+from atoll.protocol.sync.locations import is_alias
 
 from ..drafts.unused_settings import warn
 from .base_files import (
@@ -309,6 +310,7 @@ def _without_folders(table: dict[str, Any]) -> dict[str, Any]:
         parts = split_paths(str(table[key]))
         public[key] = SEPARATOR.join(part if part.startswith(SCHEME) else Path(part).name for part in parts)
     for key in table.keys() & {"name", "tokenizer"}:
-        if str(table[key]).startswith(("/", "~", ".")):  # Anything else is a name on the Hub.
-            public[key] = Path(table[key]).name
+        name = str(table[key])
+        if name.startswith(("/", "~", ".")) or is_alias(name):  # Anything else is a name on the Hub.
+            public[key] = Path(name).name
     return public

@@ -25,6 +25,7 @@ from atoll.protocol.rules.phases import FIXED, check_change
 from atoll.protocol.rules.tables.tuning_section import TUNED_KEYS
 from atoll.protocol.rules.versions import lowest_version, version_of
 from atoll.protocol.sync.file_list import split_paths
+from atoll.protocol.sync.locations import located
 from atoll.protocol.wire.address import RunAddress, is_page_url, trim_address
 
 from ..drafts.given import Given
@@ -111,7 +112,7 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
     """Return an unsigned copy of ``current`` with new values by key, and with what follows from them.
 
     Lease sizes and the weight cap are derived again if their inputs have changed, and so is each default that was in
-    use. New data is read and pinned.
+    use. New data is read and pinned, and ``[data]`` then has this machine's paths, which must not be signed.
 
     Raises:
         ManifestError: The settings are invalid or contradict each other.
@@ -139,6 +140,7 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
     has_new_data = any(key.startswith("data.") for key in changed)
     released = _released_sources(current, values) if has_new_data else {}
     if has_new_data:
+        raw["data"] = located(raw["data"])
         with as_in_releases(released):
             raw["data"] = _data_table(raw, values, changed)
         if changed & {"data.sampling", "data.converters"} and "data.val_path" not in values:
@@ -301,7 +303,7 @@ def _released_sources(current: Manifest, values: Mapping[str, Any]) -> dict[Path
     """Return the sources that keep the files which their release has chosen. --data without weights chooses anew."""
     if "data.path" in values and "weights" not in current.data and "data.weights" not in values:
         return {}
-    return released_sources(DataConfig.from_table(current.data))
+    return released_sources(DataConfig.from_table(current.data).located())
 
 
 def _keeps_some_data(table: Mapping[str, Any], values: Mapping[str, Any]) -> bool:

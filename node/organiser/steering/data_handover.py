@@ -58,7 +58,7 @@ async def hand_over(
         ResourceError: A peer has no room.
         DataError: The local files have changed.
     """
-    config, due = DataConfig.from_table(settings.data), -math.inf
+    config, due = DataConfig.from_table(settings.data).located(), -math.inf
     if config.source not in (*LOCAL, "hub"):
         return
     await transport.offload(publish, config, folder)

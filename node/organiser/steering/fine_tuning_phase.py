@@ -18,6 +18,7 @@ from atoll.protocol.base.units import several
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.tables.tuning_section import CHOSEN_KEYS
+from atoll.protocol.sync.locations import located
 
 from ..drafts import fine_tuning, scaling
 from ..drafts.examples import Examples
@@ -45,13 +46,13 @@ class Length:
 
 def examples_after_text(current: Manifest, revised: Manifest) -> Examples | None:
     """Return the examples of ``revised`` if they replace the text of ``current``, and otherwise None."""
-    if "packing" not in revised.data or revised.data.get("path") == current.data.get("path"):
+    if "packing" not in revised.data or located(revised.data).get("path") == located(current.data).get("path"):
         return None
     if not scaling.trains_on_text(current.model, current.data):
         return None
     tables = Tables.of(revised.model_dump())
     tokenizer = load_tokenizer(spec_of(tables.model).tokenizer_folder())
-    return Examples.dominant(survey_of(tables.data, tokenizer, tables.model.context), tables.data.weights)
+    return Examples.dominant(survey_of(tables.data.located(), tokenizer, tables.model.context), tables.data.weights)
 
 
 def fine_tune(

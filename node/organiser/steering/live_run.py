@@ -36,6 +36,7 @@ from atoll.protocol.phases.unconfirmed import interrupted_by, unconfirmed_pause
 from atoll.protocol.pipeline.census import read_records
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase, PhaseState
+from atoll.protocol.sync import locations
 from atoll.protocol.wire.address import RunAddress, peer_of
 from atoll.protocol.wire.cursor import leased_at
 from atoll.protocol.wire.identity import Signer, load_identity
@@ -45,6 +46,7 @@ from atoll.protocol.wire.transport import PeerId
 
 from ..drafts.data_checks import epoch_limit, step_tokens
 from ..drafts.protection import weak_quorum
+from ..drafts.run_settings import NAMED_DATA
 from ..drafts.scaling import crowding, is_pretraining
 from ..drafts.summaries import Notes
 from ..drafts.teaching import new_prompt_warnings
@@ -355,7 +357,17 @@ class Steering:
     async def revised(self, change: Change) -> Manifest:
         """Return the newest settings with a change."""
         current = self._log.newest.manifest
-        return await _read_aside(revise, current, change.values(current))
+        values = change.values(current)
+        if not any(key.startswith("data.") for key in values):
+            return await _read_aside(revise, current, values)
+        # This recognises a source that was signed at the same path on another machine.
+        typed = [path for path in values.get("data.path", ()) if path not in NAMED_DATA]
+        locations.record(typed, self._owner)
+        return self._with_aliases(await _read_aside(revise, current, values))
+
+    def _with_aliases(self, settings: Manifest) -> Manifest:
+        earlier = (phase.manifest for phase in self._log.newest.line)
+        return locations.with_data_aliases(settings, self._owner, earlier)
 
     async def _propose(
         self,
@@ -434,7 +446,8 @@ class Steering:
             return None, Notes(warnings=[KEPT_WARNING])
         own = {key: value for key, value in values.items() if key != "budget.rounds"}
         present = len(self._nodes(self._records)) // settings.stages.count
-        return await _read_aside(fine_tune, current, own, examples, length or Length(), present)
+        tuned, notes = await _read_aside(fine_tune, current, own, examples, length or Length(), present)
+        return self._with_aliases(tuned), notes
 
     async def epoch_tokens(self, settings: Manifest) -> int:
         """Return the tokens of an epoch with these settings. Raises :class:`UsageError` if nobody knows them."""

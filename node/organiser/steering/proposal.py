@@ -203,7 +203,8 @@ class Proposal:
             self.warnings += data_warnings(self.settings)  # The run's protocol may rule out the newest reader.
             self.warnings += large_file_warnings(self.settings)
         elif self._moves_data and self.settings is not None and _data(self.settings).source == "text":
-            self.warnings += split_warnings(_data(self.settings), read_model_table(self.settings.model).context)
+            context = read_model_table(self.settings.model).context
+            self.warnings += split_warnings(_data(self.settings).located(), context)
         if (rates := self.learning_rate()) is None:
             return
         if rates["after"] == rates["end"] == 0:

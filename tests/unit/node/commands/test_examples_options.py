@@ -122,7 +122,7 @@ def test_show_marks_the_trained_tokens_and_counts_what_a_run_trains(capsys, fold
     said(capsys, "manifest", "new", "--data", "chats", *options, "--epochs", "1")
     said(capsys, "manifest", "sign", "run.toml", "--key", "key")
     tables = Tables.of(written())
-    batch = open_samples(tables.data, spec_of(tables.model)).batch(np.arange(shown["sequences"]))
+    batch = open_samples(tables.data.located(), spec_of(tables.model)).batch(np.arange(shown["sequences"]))
     assert (tables.data.chat_template, tables.data.packing) == (TEMPLATE, "best-fit")
     assert (shown["trained_tokens"], shown["padding_tokens"]) == (batch.mask.sum(), (batch.positions < 0).sum())
 

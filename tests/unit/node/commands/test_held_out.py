@@ -69,7 +69,7 @@ def test_plain_text_is_continued_and_moved_data_is_asked_for(tmp_path, monkeypat
     monkeypatch.chdir(tmp_path)
     put(tmp_path, {"data/a.txt": sentences(400)})
     found = trained_run(tmp_path, "--data", "data")
-    data = DataConfig.from_table(found.provenance.data)
+    data = DataConfig.from_table(found.provenance.data).located()
     held_out = open_samples(data, spec_of(found.model)).held_out.tobytes().decode()
     rows = questions(capsys, "--held-out", "2")
     assert [row["prompt"] + row["reference"] in held_out for row in rows] == [True, True]

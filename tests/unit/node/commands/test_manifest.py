@@ -14,6 +14,7 @@ from atoll.node.models.config import to_toml
 from atoll.node.organiser.drafts.manifest_draft import Tables, complete, draft, new_manifest, read_draft, verify
 from atoll.protocol.base.errors import DataError, ManifestError, SignatureError
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sync.locations import with_aliases
 from atoll.protocol.wire.identity import load_identity
 
 SMALL = {"width": 16, "layers": 1, "heads": 2, "kv_heads": 2, "ffn": 24, "context": 16}
@@ -257,7 +258,8 @@ def test_an_edited_draft_is_what_new_would_have_made(
         assert read_draft("reef.toml") == unsigned
         assert run(["manifest", "sign", "reef.toml", "--key", "owner.key"]) == 0
         signed = Manifest.load("reef.toml")
-        assert signed == unsigned.sign(load_identity("owner.key"))
+        owner = load_identity("owner.key")
+        assert signed == with_aliases(unsigned, owner).sign(owner)
         written = Path("reef.toml").read_text()
         if comment:
             assert written.endswith(comment)

@@ -23,7 +23,7 @@ from .signed_runs import (
 def test_only_a_manifest_with_a_newer_feature_needs_protocol_2(sign, llama, tmp_path):  # noqa: F811
     plain = sign("--context", "32", "--protocol", "1", name="plain")
     assert (plain.protocol, plain.inner["optimizer"], plain.model["context"]) == (1, "muon", 32)
-    assert [path.name for path in (tmp_path / "plain.files").iterdir()] == [plain.data["files"]]
+    assert {path.name for path in (tmp_path / "plain.files").iterdir()} == {plain.data["files"], "locations.jsonl"}
     with_tokenizer = sign("--tokenizer", llama, "--protocol", "2")
     assert run(["manifest", "new", "-o", "old.toml", "--tokenizer", str(llama), "--protocol", "1"]) == 2
     assert (with_tokenizer.protocol, with_tokenizer.inner["optimizer"]) == (2, "muon")

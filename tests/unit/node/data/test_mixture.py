@@ -26,6 +26,7 @@ from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.allotments import allot
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.data_pieces import locate_pieces
+from atoll.protocol.sync.locations import located, with_data_aliases
 from atoll.protocol.wire.cursor import Allotment, Cursor
 from atoll.protocol.wire.identity import load_identity
 from atoll.protocol.wire.messages import Head
@@ -59,7 +60,7 @@ def mixed(*sources):
 
 
 def tables(manifest):
-    return DataConfig.from_table(manifest.data), read_model_table(manifest.model)
+    return DataConfig.from_table(manifest.data).located(), read_model_table(manifest.model)
 
 
 def samples_of(manifest):
@@ -155,7 +156,7 @@ def test_each_source_has_a_validation_loss():
 def test_a_path_that_exists_keeps_its_meaning(tmp_path):
     (tmp_path / "y").rename(tmp_path / "x:3")
     assert "weights" not in signed(*mixed("x:3")).data
-    assert signed(*mixed("x:3:1", "x:2")).data["path"] == f"{tmp_path}/x:3|{tmp_path}/x"
+    assert located(signed(*mixed("x:3:1", "x:2")).data)["path"] == f"{tmp_path}/x:3|{tmp_path}/x"
 
 
 @pytest.mark.parametrize(
@@ -224,7 +225,8 @@ def changed(log, cursor, *words, **flags):
     values = Change.read(words, **flags).values(phase.manifest)
     step = phase.outer_step + 1
     base = Base(phase.chain_ids[0], Head(bytes([step]) * 32, step, step, step, step), b"d" * 32, step, 0)
-    settings = revise(phase.manifest, values)
+    earlier = [one.manifest for one in phase.line]
+    settings = with_data_aliases(revise(phase.manifest, values), load_identity("key"), earlier)
     proposal = Proposal(phase, "set", "running", [replace(base, cursor=cursor)], step, settings, values.keys())
     proposal.check(1.0)
     log.add(seal(proposal.transition(float(step)), load_identity("key")))

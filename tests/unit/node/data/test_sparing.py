@@ -299,7 +299,7 @@ def test_checking_an_older_manifest_names_every_file_that_it_loses(tmp_path, cap
     assert run(["manifest", "check", "run.toml"]) == 0
     said = capsys.readouterr()
     named = {name: lost for lost, name in re.findall(r"never trained: (\d+)% of (\S+)", said.out)}
-    trained, _ = sides(DataConfig.from_table(Manifest.load(tmp_path / "run.toml").data), tmp_path)
+    trained, _ = sides(DataConfig.from_table(Manifest.load(tmp_path / "run.toml").data).located(), tmp_path)
     shares = trained_shares(files, trained)
     assert len(named) > 4
     assert {name for name, share in shares.items() if share < 0.5} <= named.keys()

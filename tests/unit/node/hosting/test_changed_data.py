@@ -15,6 +15,7 @@ from atoll.node.monitor import status
 from atoll.node.monitor.command_warnings import HANDED_OVER
 from atoll.protocol.base.state_folder import StateFolder
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sync.locations import location_of
 from atoll.protocol.wire.address import RunAddress
 from tests.support.hosting import SMALL, corpus
 from tests.unit.node.data.inputs import WRITTEN, put
@@ -126,7 +127,7 @@ def test_a_new_run_continues_from_the_trained_model(host):
     add_row(shutil.copy(released / "words.jsonl", "."))
     continued = commands_in(host("--data", "/proc/self/cwd/words.jsonl").out)[3]
     assert run(continued) == 0
-    assert Manifest.load(Path("server-2/run.toml")).model["init_from"] == str(Path("server").absolute())
+    assert location_of(Manifest.load(Path("server-2/run.toml")).model["init_from"]) == str(Path("server").absolute())
 
 
 @pytest.mark.long

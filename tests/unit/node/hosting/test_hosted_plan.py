@@ -25,6 +25,7 @@ from atoll.node.planning.machines import GPUS, Machine
 from atoll.node.planning.planner import PlanOptions, plan_for_host
 from atoll.protocol.membership.names import read_names
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sync.locations import location_of
 from tests.support import tiny_models
 from tests.support.hosting import free_port
 
@@ -97,7 +98,8 @@ def test_a_hosted_run_takes_a_tokenizer_validation_data_and_earlier_weights(mode
     tiny_models.write_corpus(tmp_path / "corpus")
     (tmp_path / "held.txt").write_text(tiny_models.sentences(100, seed=1))
     first = hosted(f"{model} --val-data held.txt --optimizer adamw8bit --batch 3", "first")
-    assert (first.model["tokenizer"], first.data["val_path"]) == (str(tmp_path / "base"), str(tmp_path / "held.txt"))
+    assert location_of(first.model["tokenizer"]) == str(tmp_path / "base")
+    assert location_of(first.data["val_path"]) == str(tmp_path / "held.txt")
     assert hosted(f"{model} --val-data ./held.txt", "first").run_id == first.run_id
     params = spec_of(read_model_table(first.model)).initial() + 1
     metadata = export.Metadata(first.run_id.hex(), "first", dict(first.model), 1, 1, 1, "00" * 32)

@@ -26,6 +26,7 @@ from atoll.node.training.schedule import rate
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.wire.identity import load_identity
 from atoll.protocol.wire.messages import Head
 from atoll.protocol.wire.transition import Base
 from tests.support.animal_chats import BYTES, SUBWORDS, assert_chats, write_chats, write_text
@@ -67,7 +68,7 @@ def steering_at(manifest, step):
     log = PhaseLog(manifest, Mock())
     client = Mock(wall=lambda: 0.0, outlook=AsyncMock(return_value=None))
     client.transport.wall = client.wall
-    steering = live_run.Steering(client, Mock(peer_ids=[]), Mock(), log, Path("unused"), 1.0)
+    steering = live_run.Steering(client, Mock(peer_ids=[]), load_identity(Path("key")), log, Path("unused"), 1.0)
     steering.look = AsyncMock(return_value=log.newest)
     steering.bases = AsyncMock(return_value=([base_at(manifest, step)], step))
     return steering
@@ -185,7 +186,7 @@ def test_a_continued_run_gets_the_template_and_the_rates_of_fine_tuning(capsys):
 def trained(manifest, weights, start=0):
     """Return the weights after one node has trained the rounds of a manifest from ``start`` on."""
     tables = Tables.of(manifest.model_dump())
-    samples = open_samples(tables.data, spec_of(tables.model))
+    samples = open_samples(tables.data.located(), spec_of(tables.model))
     steps, rounds, batch = manifest.round.inner_steps, manifest.budget.rounds, tables.inner.batch
     weights = weights.copy()
     learner = Learner(tables.model, tables.inner, steps, rounds, samples, weights, device="cpu")

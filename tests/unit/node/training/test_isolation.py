@@ -191,7 +191,7 @@ def test_the_validation_loss_of_a_new_run_on_conversations_is_that_of_transforme
         encoded = tokenizer.apply_chat_template(chat, return_assistant_tokens_mask=True, return_tensors="pt")
         labels = encoded["input_ids"].masked_fill(encoded["assistant_masks"] == 0, -100)
         losses += [model(encoded["input_ids"], labels=labels).loss.item()] * int(encoded["assistant_masks"].sum())
-    evaluator = Evaluator(tables.model, tables.data)
+    evaluator = Evaluator(tables.model, tables.data.located())
     assert evaluator.bytes == len(losses)
     assert evaluator.loss(spec_of(tables.model).initial()) == pytest.approx(np.mean(losses), abs=1e-5)
 
