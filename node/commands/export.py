@@ -67,7 +67,9 @@ def export(
     push_to_hub: Annotated[
         str | None, option("--push-to-hub", "Upload the export to this Hugging Face repository.", "NAME")
     ] = None,
-    private: Annotated[bool, option("--private", "Create that repository as a private one.")] = False,
+    private: Annotated[
+        bool, option("--private/--public", "Who can download the upload. A public repository needs --public.")
+    ] = True,
     step: Annotated[
         int | None, option("--step", "Export this outer step, from the run's archive.", "N", default="newest", min=0)
     ] = None,
@@ -102,7 +104,7 @@ def export(
 
       atoll export ADDRESS -o my-model --step 120
 
-      atoll export ADDRESS --push-to-hub USER/my-model --license apache-2.0
+      atoll export ADDRESS --push-to-hub USER/my-model --public --license apache-2.0
     """
     from atoll.node.models.module_config import is_module
     from atoll.node.organiser.drafts.spellings import as_choice
@@ -157,7 +159,7 @@ def export(
             )
         url = None
         if push_to_hub is not None:
-            if governing_license(record) is None:
+            if not private and governing_license(record) is None:
                 print_warning("the model has no licence, so nobody may use it; see --license")
             typer.echo(f"uploading it to {push_to_hub} ...", err=True)
             url = upload(folder, record, push_to_hub, is_private=private)

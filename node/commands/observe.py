@@ -80,11 +80,10 @@ PublishKeepOption = Annotated[
     int, _publishing("--publish-keep", "The uploads to keep. Older weights are deleted from the Hub.", "COUNT", min=1)
 ]
 PublishPrivateOption = Annotated[
-    bool | None,
+    bool,
     _publishing(
         "--publish-private/--publish-public",
-        "Who can see a new repository.",
-        default="private, unless everybody may join the run",
+        "Who can download the uploads. A public repository needs --publish-public.",
     ),
 ]
 LicenseOption = Annotated[
@@ -142,7 +141,7 @@ def observe(
     publish: PublishOption = None,
     publish_every: PublishEveryOption = EVERY_MINUTES,
     publish_keep: PublishKeepOption = 8,
-    publish_private: PublishPrivateOption = None,
+    publish_private: PublishPrivateOption = True,
     license: LicenseOption = None,
     prompts: PromptsOption = None,
     verbose: DetailsOption = False,

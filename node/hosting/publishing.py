@@ -8,10 +8,11 @@ import sys
 from msgspec.structs import replace
 
 from atoll.monitoring.options import OFF
-from atoll.monitoring.results.publication import EVERY_MINUTES, FILE, write_publication
+from atoll.monitoring.results.publication import EVERY_MINUTES, FILE, read_publication, write_publication
 from atoll.node.hub.repository import claim_repository
+from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.organiser.exports.hub_upload import check_upload
-from atoll.node.runtime.model_jobs.publisher import KEEP, PublishOptions, describe_storage, is_private_in, resumed
+from atoll.node.runtime.model_jobs.publisher import KEEP, PublishOptions, describe_storage, resumed
 from atoll.protocol.archive.disk_needs import OBSERVER_FOLDER
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.manifest import Manifest
@@ -38,21 +39,31 @@ def checked(folder: HostFolder, options: ServerOptions, *, is_given: bool) -> Se
 def claim(options: ServerOptions, manifest: Manifest) -> None:
     """Create the repository, which shows that the token may write there, and say how much room it needs."""
     assert options.publish is not None
-    is_private = is_private_in(manifest, options.publish_private)
-    claim_repository(options.publish, manifest.first.run_id.hex(), is_private=is_private)
+    claim_repository(options.publish, manifest.first.run_id.hex(), is_private=_is_private(options))
     keep = KEEP if options.publish_keep is None else options.publish_keep
     print(describe_storage(manifest, keep), file=sys.stderr)
 
 
-def announce(folder: HostFolder, options: ServerOptions, manifest: Manifest, obstacle: str) -> None:
+def announce(folder: HostFolder, options: ServerOptions, obstacle: str) -> None:
     """Tell the page that uploads are expected, so that it raises an alert even if no observer ever tries one."""
     assert options.publish is not None
     minutes = EVERY_MINUTES if options.publish_every is None else options.publish_every
-    chosen = PublishOptions(options.publish, 60 * minutes, keep=1, is_private=options.publish_private)
+    chosen = PublishOptions(options.publish, 60 * minutes, keep=1, is_private=_is_private(options))
     observer = folder.path / OBSERVER_FOLDER
     with contextlib.suppress(OSError):
         observer.mkdir(exist_ok=True)
-    write_publication(observer, replace(resumed(observer, chosen, manifest), error=obstacle))
+    earlier = read_publication(observer)
+    was_public = earlier is not None and earlier.repository == options.publish and not earlier.is_private
+    if was_public and options.publish_private is None:
+        print_warning(
+            f"--publish uploads nothing more to {options.publish} while that repository is public; start again with "
+            "--publish-public to let anybody download the model, or make the repository private on the Hub"
+        )
+    write_publication(observer, replace(resumed(observer, chosen), error=obstacle))
+
+
+def _is_private(options: ServerOptions) -> bool:
+    return options.publish_private is not False
 
 
 def has_token() -> bool:

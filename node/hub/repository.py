@@ -13,14 +13,11 @@ from typing import TYPE_CHECKING, NamedTuple
 from atoll.protocol.base.errors import NetworkError, UsageError
 
 from .history import RECORD_FILE, Commit, History
-from .writing import writing
+from .writing import TIMEOUT, open_repository, writing
 
 if TYPE_CHECKING:
     from huggingface_hub import HfApi
     from huggingface_hub.hf_api import LFSFileInfo
-
-TIMEOUT = 60.0
-"""The seconds for which the Hub may be silent. Its library would wait for ever."""
 
 
 class Upload(NamedTuple):
@@ -113,10 +110,7 @@ def claim_repository(name: str, run_id: str, *, is_private: bool) -> str:
         UsageError: Its main branch holds another model, or it is public and must not be.
     """
     with _writing(name) as api:
-        name = api.create_repo(name, private=is_private or None, exist_ok=True).repo_id
-        api.auth_check(name, write=True)  # Creating a repository that exists succeeds with any token.
-        if is_private and not api.model_info(name, timeout=TIMEOUT).private:
-            raise UsageError(f"{name} is public; choose another name for --publish, or add --publish-public")
+        name = open_repository(api, name, is_private=is_private, public_flag="--publish-public").repo_id
         history = History(api, name, run_id)
         history.refuse_another_model(history.foreign_files())
         if not history.is_of_run and any(file.path == RECORD_FILE for file in history.files(history.head)):

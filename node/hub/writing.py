@@ -13,8 +13,10 @@ from atoll.protocol.base.errors import AtollError, ResourceError, UsageError
 from atoll.protocol.base.printable import printable
 
 if TYPE_CHECKING:
-    from huggingface_hub import HfApi
+    from huggingface_hub import HfApi, RepoUrl
 
+TIMEOUT = 60.0
+"""The seconds for which the Hub may be silent. Its library would wait for ever."""
 NO_ROOM = "the Hub has no room for"
 """The first words of the error for a full quota, by which a publisher recognises it in the output of an export."""
 _FULL = re.compile(r"storage (limit|quota)|exceeded your \w+ storage", re.IGNORECASE)
@@ -41,6 +43,33 @@ def writing(name: str) -> Iterator[HfApi]:
             if refusal is None:
                 raise
             raise refusal from None
+
+
+class PublicRepository(UsageError):
+    """The repository is public, and the user has not asked for a public upload."""
+
+
+def open_repository(api: HfApi, name: str, *, is_private: bool, public_flag: str) -> RepoUrl:
+    """Create a repository if necessary. Every upload begins here, and none changes the visibility of an existing one.
+
+    Args:
+        api: A client from :func:`writing`.
+        name: The repository, with or without its account.
+        is_private: False only if the user has asked for a public upload.
+        public_flag: The option with which the user would ask for that.
+
+    Raises:
+        PublicRepository: It exists and is public, and ``is_private`` is set.
+    """
+    repository = api.create_repo(name, private=is_private, exist_ok=True)
+    name = repository.repo_id
+    api.auth_check(name, write=True)  # Creating a repository that exists succeeds with any token.
+    if is_private and not api.model_info(name, timeout=TIMEOUT).private:
+        raise PublicRepository(
+            f"{name} is public; add {public_flag} to let anybody download the model, or make the repository private "
+            "in its settings on the Hub"
+        )
+    return repository
 
 
 def refusal_in(error: BaseException, name: str) -> AtollError | None:

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from atoll.monitoring.options import WatchOptions
 from atoll.monitoring.results.epochs import write_epoch
+from atoll.node.hub.writing import PublicRepository
 from atoll.node.models.config import DataConfig
 from atoll.node.models.module_config import is_module
 from atoll.node.monitor.command_warnings import print_warning
@@ -58,10 +59,10 @@ def claim_repository(host: Host, manifest: Manifest, no_observer: str) -> None:
         raise UsageError(f"--publish needs the observer, but {no_observer}")
     try:
         publishing.claim(host.options, manifest)
-    except NetworkError as error:
+    except (NetworkError, PublicRepository) as error:
         if host.settings.options.publish != host.options.publish:
             raise
-        print_warning(str(error))  # It has worked before.
+        print_warning(str(error))  # It has worked before, and the volunteers need the server more than the uploads.
 
 
 def record_epoch(host: Host, manifest: Manifest) -> None:
@@ -95,14 +96,14 @@ def observer_options(host: Host, manifest: Manifest, no_observer: str) -> Observ
     options = ObserverOptions.pick(host.options.by_name())
     if not _can_validate(manifest):
         options = replace(options, every=0)
-    if options.publish is not None and not _can_publish(host, manifest, no_observer):
+    if options.publish is not None and not _can_publish(host, no_observer):
         options = options.without_publishing()
     if options.publish is None:
         options = replace(options, license=None)
     return options
 
 
-def _can_publish(host: Host, manifest: Manifest, no_observer: str) -> bool:
+def _can_publish(host: Host, no_observer: str) -> bool:
     """Return whether the observer can upload. If not, the terminal and the page say why."""
     obstacle = ""
     if no_observer:
@@ -111,7 +112,7 @@ def _can_publish(host: Host, manifest: Manifest, no_observer: str) -> bool:
         obstacle = "the server has no Hugging Face token"
     if obstacle:
         print_warning(f"--publish uploads nothing, because {obstacle}; mend that, and start again")
-    publishing.announce(host.folder, host.options, manifest, obstacle)
+    publishing.announce(host.folder, host.options, obstacle)
     return not obstacle
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from atoll.installation import hf
 from atoll.node.hub.access import REPOSITORY
 from atoll.node.hub.history import MANUAL, WEIGHTS, History, title_of
-from atoll.node.hub.writing import refusal_in, writing
+from atoll.node.hub.writing import open_repository, refusal_in, writing
 from atoll.node.models.files import SINGLE_WEIGHTS, read_settings
 from atoll.node.models.huggingface.lora import ADAPTER_CONFIG
 from atoll.node.monitor.command_warnings import print_warning
@@ -52,7 +52,7 @@ def upload(folder: Path, record: Mapping[str, Any], name: str, *, is_private: bo
 
     Raises:
         UsageError: The export refers to a base model that is not on the Hub, the token may not write, or the
-            repository holds a model that atoll has not uploaded.
+            repository holds a model that atoll has not uploaded, or is public although ``is_private`` is set.
         ResourceError: The account's storage is full.
         NetworkError: The Hub cannot be reached.
     """
@@ -65,9 +65,7 @@ def upload(folder: Path, record: Mapping[str, Any], name: str, *, is_private: bo
             raise UsageError("the adapter's base model is not on the Hub, so nobody could load it there; add --merge")
         names = [one for one in names if one != SINGLE_WEIGHTS]  # It is the state dict for the organiser's script.
     with writing(name) as api:
-        repository = api.create_repo(name, private=is_private or None, exist_ok=True)
-        if is_private and not api.model_info(repository.repo_id).private:
-            raise UsageError(f"{repository.repo_id} exists and is public; choose another name, or omit --private")
+        repository = open_repository(api, name, is_private=is_private, public_flag="--public")
         for _ in range(ATTEMPTS):
             try:
                 _commit(History(api, repository.repo_id, record["run"]), folder, names, record)

@@ -50,14 +50,9 @@ class PublishOptions:
     """The seconds between two uploads."""
     keep: int
     """The number of uploads that the repository keeps."""
-    is_private: bool | None = None
+    is_private: bool = True
     license: str | None = None
     """The value of ``atoll export --license``."""
-
-
-def is_private_in(manifest: Manifest, chosen: bool | None) -> bool:
-    """Return whether a run's repository is private, which is the default unless everybody may join the run."""
-    return manifest.access.admit != "open" if chosen is None else chosen
 
 
 def _is_merged(manifest: Manifest) -> bool:
@@ -83,14 +78,16 @@ def describe_storage(manifest: Manifest, keep: int) -> str:
     )
 
 
-def resumed(folder: Path, options: PublishOptions, manifest: Manifest) -> Publication:
+def resumed(folder: Path, options: PublishOptions) -> Publication:
     """Return the state of the uploads in an observer's folder, for these options."""
     now = time.time()
     state = read_publication(folder)
     if state is None or state.repository != options.repository:
         state = Publication(options.repository, options.every, due=now)
-    is_private = is_private_in(manifest, options.is_private)
-    return replace(state, every=options.every, due=min(state.due, now + options.every), is_private=is_private)
+    due = min(state.due, now + options.every)
+    if state.is_private != options.is_private:  # If the repository does not suit it, the owner learns that soon.
+        due = min(due, now)
+    return replace(state, every=options.every, due=due, is_private=options.is_private)
 
 
 class Publisher(ModelJob):
@@ -101,7 +98,7 @@ class Publisher(ModelJob):
     def __init__(self, session: Session, options: PublishOptions, bootstrap: Sequence[PeerId]) -> None:
         super().__init__(session, "publish", bootstrap)
         self._options = options
-        self._state = resumed(session.folder, options, session.manifest)
+        self._state = resumed(session.folder, options)
         self._offered = self._state.outer_step, self._state.rewind
         self._due = self._state.due
         """When the next model is taken. Unlike that of the stored state, it moves on while an upload is under way."""
@@ -123,7 +120,7 @@ class Publisher(ModelJob):
 
     async def _work(self, outer_step: int, phase: Phase) -> None:
         options = self._options
-        claim = partial(claim_repository, options.repository, self._run_id, is_private=self._state.is_private)
+        claim = partial(claim_repository, options.repository, self._run_id, is_private=options.is_private)
         name = await aside(claim)
         upload = Upload(phase.last_rewind, outer_step)
         newest = await aside(partial(newest_upload, name, self._run_id))
@@ -166,8 +163,8 @@ class Publisher(ModelJob):
     async def _upload(self, name: str, manifest: Manifest) -> str:
         """Export and upload the saved model, and return the repository's URL."""
         words = ["--json", f"--push-to-hub={name}"]
-        if self._state.is_private:
-            words.append("--private")
+        if not self._options.is_private:
+            words.append("--public")
         if _is_merged(manifest):
             words.append("--merge")
         if self._options.license:

@@ -21,6 +21,7 @@ def hub(monkeypatch, tmp_path):
     shutil.copytree(FIXTURES / "v1" / "state", tmp_path / "state")
     monkeypatch.chdir(tmp_path)
     with logged_in(monkeypatch, tmp_path) as server:
+        server.private.add("reef/tide")  # Also where a test makes that repository itself.
         yield server
 
 
@@ -72,14 +73,20 @@ def test_a_rejected_card_is_reported_in_the_hubs_words(hub, capsys, monkeypatch)
     assert '"proprietary" is not valid' in capsys.readouterr().err
 
 
-def test_an_upload_needs_no_folder_and_stays_private(hub, capsys):
-    assert run(["export", "state", "--push-to-hub", "tide", "--private"]) == 0
-    assert f"{hub.endpoint}/reef/tide" in capsys.readouterr().out
-    assert (hub.private, "model.safetensors" in hub.models["reef/tide"]) == ({"reef/tide"}, True)
+@pytest.mark.parametrize(("flags", "is_private"), [([], True), (["--private"], True), (["--public"], False)])
+def test_an_upload_needs_no_folder_and_is_public_only_on_request(hub, capsys, flags, is_private):
+    assert run(["export", "state", "--push-to-hub", "new", *flags]) == 0
+    assert f"{hub.endpoint}/reef/new" in capsys.readouterr().out
+    assert ("reef/new" in hub.private, "model.safetensors" in hub.models["reef/new"]) == (is_private, True)
     assert [path.name for path in Path().iterdir()] == ["state"]
+
+
+def test_a_public_repository_gets_an_upload_only_on_request(hub, capsys):
     hub.models["reef/public"] = {}
-    assert run(["export", "state", "--push-to-hub", "reef/public", "--private"]) == 2
-    assert ("exists and is public" in capsys.readouterr().err, hub.models["reef/public"]) == (True, {})
+    assert run(["export", "state", "--push-to-hub", "reef/public"]) == 2
+    assert ("is public; add --public" in capsys.readouterr().err, hub.models["reef/public"]) == (True, {})
+    assert run(["export", "state", "--push-to-hub", "reef/public", "--public"]) == 0
+    assert "model.safetensors" in hub.models["reef/public"]
 
 
 @pytest.mark.parametrize(

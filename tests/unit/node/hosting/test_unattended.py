@@ -87,9 +87,9 @@ def test_a_missing_token_is_found_before_the_run_is_made(host, hub, monkeypatch)
 
 
 @pytest.mark.slow
-def test_a_run_with_tickets_publishes_privately_and_its_service_keeps_the_token(host, hub, monkeypatch):
+def test_an_open_run_publishes_privately_and_its_service_keeps_the_token(host, hub, monkeypatch):
     hub.models["reef/public"] = {}
-    assert "is public" in host(*NEW, "--admit", "ticket", "--publish", "reef/public").errors[0]
+    assert "is public" in host(*NEW, "--admit", "open", "--publish", "reef/public").errors[0]
     assert "may not write" in host("--publish", "others/tide").errors[0]
     assert "needs the observer" in host("--publish", "reef/tide", "--no-observer").errors[0]
     monkeypatch.delenv("HF_TOKEN")
@@ -107,6 +107,22 @@ def test_a_run_with_tickets_publishes_privately_and_its_service_keeps_the_token(
     assert host("--service", "compose").code == 2
     assert TOKEN in Path("server/private.yaml").read_text()
     assert host("--publish", "off").server.observer is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("again", [[], ["--publish", "reef/tide"]])
+def test_a_server_whose_uploads_were_public_unasked_starts_and_names_the_flag(host, hub, again):
+    assert host(*NEW, "--admit", "open", "--publish", "reef/tide", "--publish-public").code == 0
+    assert not hub.private
+    settings = json.loads(Path("server/host.json").read_text())
+    del settings["options"]["publish_private"]  # As 0.11.0 has left it.
+    Path("server/host.json").write_text(json.dumps(settings))
+
+    resumed = host(*again)
+    assert (resumed.code, "--publish-public" in resumed.err) == (0, True)
+    assert "--publish-public" not in resumed.server.observer
+    assert "is public" not in host("--publish-public").err
+    assert "--publish-public" in host().server.observer
 
 
 @pytest.mark.slow

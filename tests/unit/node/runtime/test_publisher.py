@@ -50,16 +50,17 @@ def hub(monkeypatch, tmp_path):
 
     monkeypatch.setattr(Publisher, "_call", call)
     with logged_in(monkeypatch, tmp_path) as server:
+        server.private.add(NAME)  # Also where a test makes that repository itself.
         yield server
 
 
 @pytest.fixture
 def observer(small_corpus, tmp_path, monkeypatch):
-    def follow(steps, *, keep=2, license=None):
+    def follow(steps, *, keep=2, is_private=True, license=None):
         """Start an observer, and show it outer steps that are half an hour apart."""
 
         async def main():
-            job = Publisher(session, PublishOptions(NAME, HOUR, keep, license=license), [])
+            job = Publisher(session, PublishOptions(NAME, HOUR, keep, is_private, license), [])
             for step in steps:
                 clock[0] += HOUR / 2
                 if job.is_due(step):
@@ -82,6 +83,7 @@ def weights(files):
 
 
 def test_uploads_are_regular_tagged_and_bounded_and_a_restart_repeats_none(hub, observer, tmp_path):
+    hub.private.clear()
     observer.follow(range(5))
     assert list(hub.tags[NAME]) == ["step-1", "step-3"]
     hub.tags[NAME]["mine"] = hub.tags[NAME]["step-1"]
@@ -92,12 +94,22 @@ def test_uploads_are_regular_tagged_and_bounded_and_a_restart_repeats_none(hub, 
     assert set(hub.stored[NAME]) == set(map(weights, hub.tags[NAME].values()))
     assert len(hub.stored[NAME]) == 3
     assert json.loads(hub.tags[NAME]["step-9"]["atoll.json"])["outer_step"] == 9
-    assert (read_publication(tmp_path).url, hub.private) == (f"{hub.endpoint}/{NAME}", set())
+    assert (read_publication(tmp_path).url, hub.private) == (f"{hub.endpoint}/{NAME}", {NAME})
     assert {path.name for path in (tmp_path / "publish").iterdir()} == {"export.out", "export.err"}
 
 
 def warnings_of(observer):
     return [event for event in observer.events if isinstance(event, str)]
+
+
+def test_uploads_to_a_public_repository_go_on_only_on_request(hub, observer, tmp_path):
+    hub.private.clear()
+    observer.follow([1], is_private=False)
+    with pytest.raises(NetworkError, match="is public; add --publish-public"):
+        observer.follow([2])  # It says so before the next upload would be due.
+    assert (list(hub.tags[NAME]), hub.private) == (["step-1"], set())
+    observer.follow([3], is_private=False)
+    assert (list(hub.tags[NAME]), read_publication(tmp_path).error) == (["step-1", "step-3"], "")
 
 
 def test_the_owners_history_tags_weights_and_texts_survive(hub, observer):
