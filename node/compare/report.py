@@ -179,5 +179,7 @@ def markdown(report: Mapping[str, Any]) -> str:
 
 def write(report: Mapping[str, Any], folder: Path) -> None:
     """Write ``compare.json`` and ``compare.md`` to ``folder``. Each file is replaced atomically."""
-    replace_file(folder / "compare.json", json.dumps(report, indent=1, allow_nan=False).encode() + b"\n")
-    replace_file(folder / "compare.md", markdown(report).encode())
+    replace_file(
+        folder / "compare.json", json.dumps(report, indent=1, allow_nan=False).encode() + b"\n", is_private=False
+    )
+    replace_file(folder / "compare.md", markdown(report).encode(), is_private=False)

@@ -20,6 +20,7 @@ from atoll.node.swarm.launch import relayed
 from atoll.node.swarm.processes import Child, Family, Interrupts, child_environment
 from atoll.node.swarm.table import exit_text, human_time
 from atoll.protocol.base.errors import StateError
+from atoll.protocol.base.private_files import make_private_folder
 
 from .jobs import Job
 from .results import Results, code_version, writing
@@ -124,7 +125,7 @@ class Runner:
         folder = self.folder / "work" / name
         shutil.rmtree(folder, ignore_errors=True)
         with writing(self.folder):
-            folder.mkdir(parents=True)
+            make_private_folder(folder)
             (folder / "job.json").write_text(json.dumps(job.describe()), "utf-8")
         arguments = ["atoll.node.compare.worker", str(folder / "job.json")]
         return _Running(job, self.family.start(name, folder, arguments, child_environment(1)), time.monotonic())

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from atoll.protocol.base.disk import disk_error, replace_file
 from atoll.protocol.base.errors import DiskFull
+from atoll.protocol.base.private_files import make_private_folder
 
 from .schedule import Part
 
@@ -85,7 +86,7 @@ class ShardCache:
                 self._discard_shards()
             write_atomically(self.recipe, [recipe])
         with disk_errors(self.shards):
-            self.shards.mkdir(exist_ok=True)
+            make_private_folder(self.shards)
 
     def clear(self) -> None:
         """Discard everything but the cursor."""
@@ -116,7 +117,7 @@ class ShardCache:
             DiskFull: The disk has too little space even then.
         """
         with disk_errors(self.shards):
-            self.shards.mkdir(parents=True, exist_ok=True)
+            make_private_folder(self.shards)
             files = []
             for path, whole in self._shard_files().items():
                 with contextlib.suppress(FileNotFoundError):  # Another process has finished or removed it.
@@ -147,5 +148,5 @@ def disk_errors(path: Path) -> Iterator[None]:
 def write_atomically(target: Path, blocks: Iterable[bytes]) -> None:
     """Write a file that appears only when it is complete, even after a power cut. Several processes may write it."""
     with disk_errors(target):
-        target.parent.mkdir(parents=True, exist_ok=True)
+        make_private_folder(target.parent)
         replace_file(target, iter(blocks), durable=True)

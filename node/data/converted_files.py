@@ -35,8 +35,6 @@ def keep(file: ListedFile, path: Path, folder: Path | None = None) -> None:
     """Put the converted file at ``path`` into a folder of pinned files, by default that of the cache."""
     target = converted_path(folder or cache_home() / "files", file)
     with disk_errors(target):
-        # The folder beside a manifest has the usual permissions, because a server may run as another user.
-        target.parent.mkdir(mode=0o777 if folder else 0o700, parents=True, exist_ok=True)
         link(path, target)
 
 

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.printable import printable
+from atoll.protocol.base.private_files import make_private_folder, private_opener
 from atoll.protocol.sync.file_list import OnProgress
 
 from .candidates import Candidate
@@ -49,7 +50,7 @@ def save_text(files: Sequence[Candidate], folder: Path, on_progress: OnProgress)
     total = sum(file.size for file in files if file.path)
     done = 0
     try:
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)  # The originals may be readable only by the user.
+        make_private_folder(folder)
         for file in files:
             if file.path is None or format_of(file.name) == "tokens":
                 saved.unsaved.append(file.name)
@@ -57,8 +58,8 @@ def save_text(files: Sequence[Candidate], folder: Path, on_progress: OnProgress)
             target = folder / _saved_name(file)
             while target.exists():  # The data has both a.txt and a.txt.gz.
                 target = target.with_name(f"_{target.name}")
-            target.parent.mkdir(parents=True, exist_ok=True)
-            with target.open("x", encoding="utf-8", errors="replace", newline="") as output:
+            make_private_folder(target.parent)
+            with open(target, "x", encoding="utf-8", errors="replace", newline="", opener=private_opener) as output:
                 output.writelines(_texts(Source(file.name, file.path)))
             saved.paths[file.name] = target
             done += file.size

@@ -15,6 +15,7 @@ from atoll.node.organiser.exports.hub_upload import check_upload
 from atoll.node.runtime.model_jobs.publisher import KEEP, PublishOptions, describe_storage, resumed
 from atoll.protocol.archive.disk_needs import OBSERVER_FOLDER
 from atoll.protocol.base.errors import UsageError
+from atoll.protocol.base.private_files import make_private_folder
 from atoll.protocol.rules.manifest import Manifest
 
 from .folder import HostFolder
@@ -51,7 +52,7 @@ def announce(folder: HostFolder, options: ServerOptions, obstacle: str) -> None:
     chosen = PublishOptions(options.publish, 60 * minutes, keep=1, is_private=_is_private(options))
     observer = folder.path / OBSERVER_FOLDER
     with contextlib.suppress(OSError):
-        observer.mkdir(exist_ok=True)
+        make_private_folder(observer)
     earlier = read_publication(observer)
     was_public = earlier is not None and earlier.repository == options.publish and not earlier.is_private
     if was_public and options.publish_private is None:

@@ -59,9 +59,7 @@ def write_editable(file: Path, text: str, *, is_private: bool = False) -> bool:
             return False
         elif os.path.lexists(file):
             _keep_edits(file)
-        if is_private:
-            file.touch(0o600, exist_ok=False)
-        replace_file(file, body + _checksum_line(file, body), durable=True)
+        replace_file(file, body + _checksum_line(file, body), durable=True, is_private=is_private)
     except OSError as error:
         raise write_error(file, error) from None
     return True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import hashlib
 import io
 import os
@@ -21,6 +22,7 @@ from typing import Any, NamedTuple, TypeVar
 from atoll.installation import hf
 from atoll.protocol.base.errors import AtollError, DiskFull, ModelUnavailable, NetworkError, ResourceError
 from atoll.protocol.base.printable import printable
+from atoll.protocol.base.private_files import make_private_folder, restrict
 from atoll.protocol.base.proxy_login import LoginRefused
 from atoll.protocol.base.state_folder import state_home
 from atoll.protocol.sync.file_list import hash_range
@@ -46,6 +48,8 @@ OnProgress = Callable[[str, int, int], None]
 """Receives the name of a file, the bytes downloaded so far and the size of the file (0 if it is unknown)."""
 Write = Callable[[bytes], object]
 
+_CACHED_NAME = re.compile(r"[0-9a-f]{32}|converted\Z|\.")
+"""Begins like a hash, or like a temporary file."""
 _other_cache: ContextVar[Path | None] = ContextVar("other_cache", default=None)
 
 
@@ -59,7 +63,18 @@ class Snapshot(NamedTuple):
 
 def cache_home() -> Path:
     """Return the folder for files that can be fetched again: ``$ATOLL_CACHE``, or ``cache`` in the state home."""
-    return _other_cache.get() or Path(os.environ.get("ATOLL_CACHE") or state_home() / "cache").absolute()
+    folder = _other_cache.get() or Path(os.environ.get("ATOLL_CACHE") or state_home() / "cache").absolute()
+    _protect_cache(folder)
+    return folder
+
+
+@functools.lru_cache(maxsize=8)
+def _protect_cache(cache: Path) -> None:
+    """Make the existing parts of the cache private. ``ATOLL_CACHE`` may be a folder with the user's own ``models/``."""
+    for name in ("files", "converted", "models", "derived", "layers", "bases"):
+        with contextlib.suppress(OSError):
+            if all(map(_CACHED_NAME.match, os.listdir(cache / name))):
+                restrict(cache / name)
 
 
 def noted_digest(note: Path) -> str | None:
@@ -71,7 +86,7 @@ def noted_digest(note: Path) -> str | None:
 @contextlib.contextmanager
 def temporary_cache() -> Iterator[None]:
     """Within the block, the cache is an empty folder on the same disk, which is removed afterwards."""
-    cache_home().mkdir(parents=True, exist_ok=True)
+    make_private_folder(cache_home())
     with tempfile.TemporaryDirectory(dir=cache_home(), prefix=".new-") as folder:
         token = _other_cache.set(Path(folder))
         try:
@@ -272,7 +287,7 @@ def _add_to_cache(folder: Path, repository: str, revision: str, name: str, bar: 
     blob, pointer = folder / "blobs" / etag, folder / "snapshots" / commit / name
     lock = folder.parent / ".locks" / folder.name / f"{etag}.lock"
     for path in (blob, pointer, lock):
-        path.parent.mkdir(parents=True, exist_ok=True)
+        make_private_folder(path.parent)
     with WeakFileLock(lock):
         if pointer.exists():
             return pointer

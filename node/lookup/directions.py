@@ -13,6 +13,7 @@ import msgspec
 
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import AtollError
+from atoll.protocol.base.private_files import make_private_folder, restrict
 from atoll.protocol.base.state_folder import later_host_folders, state_home
 from atoll.protocol.libp2p.peers import shortcuts
 from atoll.protocol.wire.address import Multiaddr, RunAddress, peer_of
@@ -39,10 +40,9 @@ def remember(run: RunAddress, state: Path | None, page: str | None = None, secre
     if directions != known:
         with contextlib.suppress(OSError, AtollError):  # The peer explains an unusable folder when it opens it.
             file = _file(run, state)
-            file.parent.mkdir(parents=True, exist_ok=True)
+            make_private_folder(file.parent)
             if directions.secret is not None:
-                file.touch()
-                file.chmod(0o600)
+                restrict(file)
             replace_file(file, msgspec.json.encode(directions))
 
 

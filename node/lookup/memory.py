@@ -7,6 +7,7 @@ from pathlib import Path
 
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import AtollError, StateError
+from atoll.protocol.base.private_files import make_private_folder
 from atoll.protocol.base.state_folder import folder_error, state_home
 from atoll.protocol.wire.address import RunAddress, read_address_file
 
@@ -43,8 +44,7 @@ class PageMemory:
 
     def _write_private(self, file: Path, text: str) -> None:
         try:
-            file.parent.mkdir(parents=True, exist_ok=True)
-            file.touch(0o600)
+            make_private_folder(file.parent)
             replace_file(file, f"{text}\n".encode(), durable=True)
         except OSError as error:
             raise folder_error(self._folder, error) from None

@@ -27,6 +27,7 @@ from atoll.protocol.archive.stated_license import UNSTATED, StatedLicense
 from atoll.protocol.base.disk import TEMPORARY, Buffer, replace_file
 from atoll.protocol.base.errors import CheckpointError, ManifestError, ResourceError, why_unreadable
 from atoll.protocol.base.filesystem import check_visible, set_aside
+from atoll.protocol.base.private_files import make_private_folder
 from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.checkpoints import MAX_HEADER, file_pieces, float32_header
@@ -162,7 +163,7 @@ def save(
 
     target = folder / f"step-{metadata.outer_step:08d}.safetensors"
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        make_private_folder(folder)
         for leftover in folder.glob(f".step-*.*.[0-9]*{TEMPORARY}"):  # A process exited while it wrote these.
             leftover.unlink(missing_ok=True)
         if not _is_saved(target, metadata.run):
@@ -300,7 +301,7 @@ def keep(path: Path, folder: Path) -> Path | None:
     """
     kept = folder / path.name
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        make_private_folder(folder)
         for suffix in (".safetensors", ".json"):
             source, target = path.with_suffix(suffix), kept.with_suffix(suffix)
             target.unlink(missing_ok=True)

@@ -26,6 +26,7 @@ import msgspec
 from atoll.installation import hf
 from atoll.node.hub.access import OnProgress, cache_home, check_space, download_files, list_files
 from atoll.protocol.base.errors import ConfigError, DiskFull, ResourceError, StateError
+from atoll.protocol.base.private_files import make_private_folder
 
 from .layer_files import SINGLE_WEIGHTS as SINGLE_WEIGHTS
 from .layer_files import WEIGHTS_INDEX as WEIGHTS_INDEX
@@ -318,7 +319,7 @@ def link(source: Path, target: Path, *, symbolic: bool = False, copy: bool = Fal
 @contextlib.contextmanager
 def new_file(target: Path) -> Iterator[Path]:
     """Yield an unused path that replaces ``target`` at the end, so that other processes never see half a file."""
-    target.parent.mkdir(parents=True, exist_ok=True)
+    make_private_folder(target.parent)
     with tempfile.TemporaryDirectory(dir=target.parent, prefix=".new-") as folder:
         yield Path(folder, target.name)
         os.replace(Path(folder, target.name), target)

@@ -34,6 +34,7 @@ from atoll.node.hub.access import (
 )
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import ConfigError
+from atoll.protocol.base.private_files import make_private_folder
 
 SINGLE_WEIGHTS = "model.safetensors"
 WEIGHTS_INDEX = "model.safetensors.index.json"
@@ -145,7 +146,7 @@ class WeightFiles:
         paths = {layer: folder / file_of(layer) for layer in span.stored(self.layers)}
         absent = [layer for layer, path in paths.items() if not self._is_saved(layer, path)]
         check_space(folder, sum(self.layers[layer].size for layer in absent), f"a stage of {self._name}")
-        folder.mkdir(parents=True, exist_ok=True)
+        make_private_folder(folder)
         with self._progress(absent, f"the layers of {self._name}", on_progress) as advance:
             for layer in absent:
                 with WeakFileLock(paths[layer].with_suffix(".lock")):
@@ -164,7 +165,7 @@ class WeightFiles:
         """Return the SHA-256 of each layer's file of a model on the Hub. A layer is read once, and is not kept."""
         notes = {layer: (self.cache / file_of(layer)).with_suffix(".sha256") for layer in self.layers}
         absent = [layer for layer, note in notes.items() if noted_digest(note) is None]
-        self.cache.mkdir(parents=True, exist_ok=True)
+        make_private_folder(self.cache)
         with self._progress(absent, f"hashing {self._name}", None) as advance:
             for layer in absent:
                 self._copy(layer, (hasher := hashlib.sha256()).update, advance)

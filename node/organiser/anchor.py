@@ -401,7 +401,7 @@ def save_delegation(path: Path, text: str) -> None:
             with path.open("rb") as file:
                 if file.read(len(PREFIX)) not in (b"", PREFIX.encode()):
                     raise UsageError(f"{path} exists and holds no delegation; specify another file with -o")
-        replace_file(path, f"{text}\n".encode())
+        replace_file(path, f"{text}\n".encode(), is_private=False)
     except OSError as error:
         raise ResourceError(f"cannot write {path}: {error.strerror}; specify another file with -o") from None
 

@@ -29,6 +29,7 @@ from blake3 import blake3
 
 from atoll.protocol.averaging.contribution import AuditHook
 from atoll.protocol.base.digest import BytesLike
+from atoll.protocol.base.private_files import make_private_folder
 from atoll.protocol.wire.messages import Roster, decode, encode
 
 FOLDER = "contributions"
@@ -104,7 +105,7 @@ class _File:
 
     def begin(self, stated: Stated) -> None:
         try:
-            self._path.parent.mkdir(parents=True, exist_ok=True)
+            make_private_folder(self._path.parent)
             self._path.write_bytes(MAGIC)
         except OSError as error:
             self._failed(error)

@@ -36,6 +36,7 @@ from atoll.node.organiser.drafts.data_checks import step_tokens
 from atoll.protocol.base.errors import AtollError, NonFinite, ResourceError, StateError
 from atoll.protocol.base.host_limits import cores
 from atoll.protocol.base.printable import printable
+from atoll.protocol.base.private_files import is_general_folder, make_private_folder, restrict
 from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.base.units import format_duration
 from atoll.protocol.rules.manifest import Manifest
@@ -241,8 +242,10 @@ def _make_folder(options: SwarmOptions, name: str) -> Path:
     try:
         if options.out is None and out.exists():  # another swarm was started within this second
             out = out.with_name(f"{out.name}-{os.getpid()}")
-        out.mkdir(parents=True, exist_ok=True)
+        make_private_folder(out)
         _check_empty(out)
+        if not is_general_folder(out):
+            restrict(out)
         probe = out / ".probe"
         probe.write_bytes(b"")
         probe.unlink()

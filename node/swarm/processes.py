@@ -21,6 +21,7 @@ from typing import Any
 from atoll.node.monitor.events import EVENT_FILE, Event, EventTail
 from atoll.protocol.base.child_process import command
 from atoll.protocol.base.printable import printable
+from atoll.protocol.base.private_files import make_private_folder
 from atoll.protocol.base.process_limits import PR_SET_CHILD_SUBREAPER, PR_SET_PDEATHSIG, prctl
 from atoll.protocol.base.shutdown import signals
 
@@ -54,7 +55,7 @@ class Child:
         self.folder = folder
         self.output = folder / "output.log"
         self.tail = EventTail(folder / EVENT_FILE)
-        folder.mkdir(parents=True, exist_ok=True)
+        make_private_folder(folder)
         parent = os.getpid()
 
         def die_with_parent() -> None:

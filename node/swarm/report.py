@@ -108,7 +108,7 @@ def build_report(
 def write_json(path: Path, value: Any) -> None:
     """Write atomically: a reader sees the old file or the whole new one."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    replace_file(path, json.dumps(value, indent=1, allow_nan=False).encode() + b"\n")
+    replace_file(path, json.dumps(value, indent=1, allow_nan=False).encode() + b"\n", is_private=False)
 
 
 def budget_warning(manifest: Manifest, tokens: int) -> str | None:

@@ -14,6 +14,8 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from atoll.protocol.base.private_files import private_opener
+
 
 def parts_of(tensors: Iterable[Tensor]) -> Iterator[bytes]:
     """Yield the type, shape and values of each tensor as one part, which is never empty."""
@@ -35,7 +37,7 @@ def fill(tensors: Iterable[Tensor], parts: Iterator[bytes]) -> bool:
 def write_parts(path: Path, parts: Iterator[bytes]) -> None:
     """Write a file. ``parts`` is used up even after an :class:`OSError`, because other ranks may be sending them."""
     try:
-        with path.open("wb") as file:
+        with open(path, "wb", opener=private_opener) as file:
             for part in parts:
                 file.write(len(part).to_bytes(8, "little"))
                 file.write(part)

@@ -20,6 +20,7 @@ from blake3 import blake3
 
 from atoll.protocol.base.errors import DataError, PeerMisbehaved, PeerSlow, ResourceError, StreamClosed, why_unreadable
 from atoll.protocol.base.printable import printable
+from atoll.protocol.base.private_files import PRIVATE_FILE, make_private_folder
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.rules.manifest import MAX_MANIFEST, Manifest
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES, SharedRange, locate_pieces, read_list
@@ -170,8 +171,9 @@ class UploadServer:
         offload, target = self._transport.offload_writing, self._folder / digest
         partial = target.with_suffix(f".{self._transport.nonce().hex()}.part")
         hashers: list[Any] = [hashlib.sha256(), blake3()]
-        self._folder.mkdir(exist_ok=True)
+        make_private_folder(self._folder)
         try:
+            partial.touch(PRIVATE_FILE)
             with partial.open("wb") as file:
                 for done in range(0, size, PIECE):
                     piece = await asyncio.wait_for(stream.receive(min(PIECE, size - done)), FRAME_TIMEOUT)

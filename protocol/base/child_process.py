@@ -21,13 +21,14 @@ import tempfile
 import threading
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Self, TypeVar, overload
+from typing import Any, BinaryIO, Self, TypeVar, overload
 
 import msgspec
 
 from .errors import AtollError, error_named
 from .failed_imports import print_with_cause
 from .host_limits import small_pools, thread_shortage
+from .private_files import private_opener
 from .process_limits import PR_SET_PDEATHSIG, prctl
 
 STDERR_TAIL = 4000
@@ -188,6 +189,11 @@ def _text(output: bytes) -> str:
     return output.decode("utf-8", "replace").strip()
 
 
+def _open_log(log: Path | None) -> contextlib.AbstractContextManager[BinaryIO | None]:
+    """Open a child's log, which is private because its errors may quote the data."""
+    return contextlib.nullcontext() if log is None else open(log, "ab", opener=private_opener)
+
+
 class ChildProcess:
     """A child of an asyncio program. Create it with :meth:`start`, and always end it with :meth:`close`."""
 
@@ -224,7 +230,7 @@ class ChildProcess:
         with theirs:
             reader, writer = await asyncio.open_unix_connection(sock=ours, limit=MAX_LINE)
             try:
-                with log.open("ab") if log is not None else contextlib.nullcontext() as output:
+                with _open_log(log) as output:
                     start = output.tell() if output is not None else 0
                     process = await asyncio.create_subprocess_exec(
                         *command(module),

@@ -22,6 +22,7 @@ from pathlib import Path
 
 from .errors import AtollError, DiskFull, ResourceError, StateError
 from .filesystem import UNSUPPORTED, sync_file, sync_folder
+from .private_files import make_private_folder, private_opener, restrict
 from .state_folder import StateFolder, folder_error
 
 Buffer = bytes | bytearray | memoryview
@@ -108,13 +109,11 @@ class FolderDisk(Disk):
         self._hurried = 0.0
         """The monotonic time at which :meth:`hurry` was called."""
         with self._errors():
-            path.mkdir(parents=True, exist_ok=True, mode=0o700)
+            make_private_folder(path)
         self._lock = StateFolder(path, kept=("run.json", "head"), folders=FOLDERS)
         try:
             with self._errors():
-                # Some drives have fixed permissions. load_identity warns if that leaves the key readable.
-                with contextlib.suppress(OSError):
-                    path.chmod(0o700)
+                restrict(path)
                 for folder in FOLDERS:
                     (path / folder).mkdir(exist_ok=True, mode=0o700)
                 for leftover in [*path.glob(f"*{TEMPORARY}"), *path.glob(f"*/*{TEMPORARY}")]:
@@ -358,7 +357,9 @@ def disk_error(path: Path, error: OSError) -> AtollError:
     return folder_error(path, error)
 
 
-def replace_file(target: Path, data: bytes | Iterator[Buffer], *, durable: bool = False) -> None:
+def replace_file(
+    target: Path, data: bytes | Iterator[Buffer], *, durable: bool = False, is_private: bool = True
+) -> None:
     """Write a file atomically, so that readers always see either the old or the complete new content.
 
     Symbolic links and permissions are preserved. A target that is not a regular file, such as ``/dev/stdout`` or a
@@ -368,6 +369,7 @@ def replace_file(target: Path, data: bytes | Iterator[Buffer], *, durable: bool 
         target: The file to create or replace.
         data: The new content, whole or in pieces.
         durable: Sync the file so that it also survives a power cut.
+        is_private: Whether a new file is for this user alone. Otherwise it follows the umask, as a user's output does.
 
     Raises:
         OSError: The write failed. No partial file is left behind.
@@ -381,8 +383,9 @@ def replace_file(target: Path, data: bytes | Iterator[Buffer], *, durable: bool 
         return
     target = Path(os.path.realpath(target))
     temporary = target.with_name(f".{target.name}.{os.getpid()}{TEMPORARY}")
+    opener = private_opener if is_private or found is not None else None
     try:
-        with temporary.open("wb") as file:
+        with open(temporary, "wb", opener=opener) as file:
             file.writelines(pieces)
             if found is not None:
                 with contextlib.suppress(OSError):

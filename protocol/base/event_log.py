@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 
 from .printable import printable, repair_text
+from .private_files import PRIVATE_FILE
 from .state_folder import folder_error
 
 EVENT_FILE = "events.jsonl"
@@ -68,7 +69,7 @@ class EventLog:
                 raise folder_error(path, error) from error
 
     def _open(self, path: Path) -> None:
-        self._file = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        self._file = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, PRIVATE_FILE)
         size = os.fstat(self._file).st_size
         # A crash may have left a partial line, which must not swallow the next event.
         if size and os.pread(self._file, 1, size - 1) != b"\n":
@@ -125,7 +126,7 @@ class EventLog:
     def _rotate(self, path: Path) -> None:
         """Start a new log file. If this raises OSError, the old file stays in use."""
         new = path.with_name(path.name + ".new")
-        opened = os.open(new, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
+        opened = os.open(new, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, PRIVATE_FILE)
         kept = path.with_name(path.name + ".1")
         try:
             with contextlib.suppress(FileNotFoundError):  # The log may have been deleted.

@@ -111,7 +111,6 @@ class ProxyLogin:
         try:
             file = self._file()
             refusals = [*filter(_is_recent, _read(file)), refusal]
-            file.touch(0o600)
             replace_file(file, msgspec.json.encode(refusals))
         except OSError:
             _unsaved[self] = refusal

@@ -10,15 +10,17 @@ import contextlib
 import errno
 import os
 import re
+import stat
 import weakref
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from functools import partial
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
+from fnmatch import fnmatchcase
 from pathlib import Path
 from types import TracebackType
 
 from .errors import AtollError, ResourceError, StateError, StateLocked
 from .file_lock import FileLock, LockHeld
 from .filesystem import UNSUPPORTED, sync_file
+from .private_files import is_general_folder, make_private_folder, private_opener, restrict
 
 OBSERVER_FOLDER = "observer"
 """Where the state folder of ``atoll host`` has that of its observer."""
@@ -64,6 +66,25 @@ REPLACED = (
     "audits/records",
 )
 """What peers replace or delete by name alone. A folder that has any of it cannot become a state folder."""
+# fmt: off
+OWN_NAMES = (
+    *IRREPLACEABLE, *REPLACED, LOCK_FILE, "lock.claim.*", ".*.tmp", "crash-*.txt", "output.log", "peers", "pages",
+    "paused", "trained-on-gpu", "events.previous.jsonl", "names.old", "history.sqlite-*", "kernels", "checkpoints",
+    "contributions", "downloads", "files", "anchor", "anchor.delegated", "address", "delegation", "stage-[0-9]*",
+    "phase-[0-9]*", "node-[0-9]*", OBSERVER_FOLDER, "prompts.json", "answers.json", "epoch.json", "host.json",
+    "run.toml", "run.files", "owner.key", "link", "link.ticket", "*.invitation", "succession", "successions",
+    "planner-address", "license.txt", "stated-license.json", "atoll-*.service", "atoll-*.env", "compose.yaml",
+    "private.yaml", "image", "home", "data/worker.log", "data/fetcher.log",
+)
+"""Patterns of what peers write. A folder is atoll's own if it holds nothing else at its top and in ``data``."""
+SENSITIVE = (
+    "data/shards", "data/index", "data/paths", "data/worker.log", "data/fetcher.log", "run.files",
+    "files/" + "[0-9a-f]" * 64, "downloads/" + "[0-9a-f]" * 40 + "*", "contributions/*.kept", "proofs/*.proof",
+    "checkpoints/step-" + "[0-9]" * 8 + ".*", "stage-*/checkpoints", "optimizer.state", "publish/model",
+    "publish/weights", "on-checkpoint/model", "on-checkpoint/weights", "events.jsonl", "events.jsonl.1",
+)
+"""Patterns of the data and the weights in a state folder that is also the user's, and whose own mode has to stay."""
+# fmt: on
 SIGNS_OF_USE = {
     LOCK_FILE: rb"\A(\d+\n)?\Z",
     "events.jsonl": rb'"event": ?"\w+", ?"peer":',
@@ -90,18 +111,23 @@ def later_host_folders() -> list[Path]:
 def state_home() -> Path:
     """Return the root of the default state folders: ``$XDG_STATE_HOME/atoll``, or else ``~/.local/state/atoll``.
 
+    If it exists, it is made private, and with it all that is in it.
+
     Raises:
         StateError: The user has no home folder.
     """
     base = os.environ.get("XDG_STATE_HOME")
     if base and os.path.isabs(base):  # The XDG specification says to ignore relative paths.
-        return Path(base) / "atoll"
-    try:
-        return Path.home() / ".local" / "state" / "atoll"
-    except RuntimeError:
-        raise StateError(
-            "this user has no home folder to keep state in; specify a folder with --state, or set XDG_STATE_HOME"
-        ) from None
+        home = Path(base) / "atoll"
+    else:
+        try:
+            home = Path.home() / ".local" / "state" / "atoll"
+        except RuntimeError:
+            raise StateError(
+                "this user has no home folder to keep state in; specify a folder with --state, or set XDG_STATE_HOME"
+            ) from None
+    restrict(home)
+    return home
 
 
 def default_state(run_id: bytes | str, prefix: str = "") -> Path:
@@ -147,8 +173,34 @@ def _check_no_user_files(path: Path) -> None:
             )
 
 
+def _is_own_folder(path: Path) -> bool:
+    """Return whether a state folder is for atoll alone, unlike that of ``--state .`` or ``--state ~``."""
+    at_top = {pattern.split("/")[0] for pattern in OWN_NAMES}
+    in_data = {pattern.split("/")[1] for pattern in OWN_NAMES if pattern.startswith("data/")} | {".*.tmp"}
+    return _holds_only(path, at_top) and _holds_only(path / "data", in_data) and not is_general_folder(path)
+
+
+def _holds_only(folder: Path, patterns: Collection[str]) -> bool:
+    return all(any(fnmatchcase(entry.name, pattern) for pattern in patterns) for entry in folder.glob("*"))
+
+
+def _protect(path: Path) -> None:
+    """Make an existing state folder private or, if it is not atoll's to change, the data and the weights in it."""
+    with contextlib.suppress(OSError):
+        if _is_own_folder(path):
+            restrict(path)
+        if path.stat().st_mode & (stat.S_IXGRP | stat.S_IXOTH) == 0:
+            return
+        nested = [
+            folder for folder in (*path.glob(OBSERVER_FOLDER), *path.glob("node-[0-9]*")) if _is_state_folder(folder)
+        ]
+        for found in [*nested, *(found for pattern in SENSITIVE for found in path.glob(pattern))]:
+            if not found.is_symlink():
+                restrict(found)
+
+
 class StateFolder:
-    """Creates and locks a state folder. Use it as a context manager, or call :meth:`close`.
+    """Creates, locks and protects a state folder. Use it as a context manager, or call :meth:`close`.
 
     Temporary files that a killed process left in the folder or its direct subfolders are removed.
 
@@ -169,7 +221,7 @@ class StateFolder:
         self._copies: dict[Path, tuple[tuple[int, int, int], bytes]] = {}
         """The version and the content of each kept file when it was last seen."""
         try:
-            path.mkdir(parents=True, exist_ok=True)
+            make_private_folder(path)
             _check_no_user_files(path)
             self._lock = FileLock(path / LOCK_FILE)
         except LockHeld as held:
@@ -180,6 +232,7 @@ class StateFolder:
             ) from None
         except OSError as error:
             raise folder_error(path, error) from error
+        _protect(path)
         for leftover in [*path.glob(".*.tmp"), *path.glob("*/.*.tmp")]:
             if HALF_WRITTEN.fullmatch(leftover.name):
                 # A leftover file is harmless, so failing to remove it is not an error.
@@ -209,7 +262,7 @@ class StateFolder:
         lock = self.path / LOCK_FILE
         lost = [path for path in (lock, *(self.path / name for name in self._folders)) if not path.exists()]
         for path in lost:
-            (self.path if path == lock else path).mkdir(parents=True, exist_ok=True, mode=0o700)
+            make_private_folder(self.path if path == lock else path)
         if lock in lost:
             self._lock.close()
             self._lock = FileLock(lock)
@@ -279,8 +332,8 @@ class StateFolder:
 
 def _write_new(path: Path, content: bytes) -> None:
     """Create a private file, unless its owner has written a newer one meanwhile."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with contextlib.suppress(FileExistsError), open(path, "xb", opener=partial(os.open, mode=0o600)) as file:
+    make_private_folder(path.parent)
+    with contextlib.suppress(FileExistsError), open(path, "xb", opener=private_opener) as file:
         try:
             file.write(content)
             file.flush()

@@ -18,7 +18,8 @@ from typing import Annotated, BinaryIO, NamedTuple, Protocol
 import msgspec
 
 from atoll.protocol.base.disk import disk_error
-from atoll.protocol.base.errors import NetworkError, PeerMisbehaved, TransportError
+from atoll.protocol.base.errors import DataError, NetworkError, PeerMisbehaved, TransportError
+from atoll.protocol.base.private_files import make_private_folder, private_opener, restrict
 from atoll.protocol.wire.messages import Natural, decode, encode
 from atoll.protocol.wire.transport import PeerId, Stream, Transport
 
@@ -69,8 +70,28 @@ class _Range(NamedTuple):
 
 
 def files_beside(manifest: Path) -> Path:
-    """Return the folder that holds the files pinned by a manifest: ``run.files`` for ``run.toml``."""
-    return manifest.with_suffix(".files")
+    """Return the folder that holds the files pinned by a manifest: ``run.files`` for ``run.toml``.
+
+    It has copies of the data, so it is made private if it exists.
+
+    Raises:
+        DataError: This user may not read it.
+    """
+    folder = manifest.with_suffix(".files")
+    restrict(folder)
+    try:
+        for path in folder.iterdir():
+            if path.exists() and not os.access(path, os.R_OK):
+                raise PermissionError
+    except PermissionError:
+        if os.path.lexists(folder):
+            raise DataError(
+                f"this user may not read {folder}, which is private to the one who has signed the manifest; "
+                f"copy it with the manifest, and run `sudo chown -R {os.getuid()}` on the copy"
+            ) from None
+    except OSError:
+        pass  # A run need not have pinned files, and those who need one report it.
+    return folder
 
 
 class FileServer:
@@ -205,7 +226,7 @@ async def fetch_file(
     partial = target.with_name(f"{target.name}.part")
     reasons = []
     try:
-        await transport.offload_writing(target.parent.mkdir, parents=True, exist_ok=True)
+        await transport.offload_writing(make_private_folder, target.parent)
         with await transport.offload_writing(_open, partial, "a+b") as file:
             for peer in peers:
                 download = _Download(transport, peer, digest, file, limit, on_progress)
@@ -281,7 +302,7 @@ async def _send(stream: Stream, frame: bytes) -> None:
 
 
 def _open(path: Path, mode: str) -> BinaryIO:
-    return path.open("rb") if mode == "rb" else path.open("a+b")
+    return path.open("rb") if mode == "rb" else open(path, "a+b", opener=private_opener)
 
 
 def _digest_of(file: BinaryIO, hasher: Hasher) -> str:

@@ -51,23 +51,18 @@ class LinkFiles:
 
     def write(self, link: PrivateLink | None) -> None:
         """Store a link, or that there is none. Raises :class:`OSError`."""
-        _write_private(self.record, b"" if link is None else encode(link))
+        replace_file(self.record, b"" if link is None else encode(link), durable=True)
         if url := self.url():
             self.write_text(link, url)
 
     def write_text(self, link: PrivateLink | None, url: str) -> None:
         text = url if link is None else with_secret(url, link.secret)
-        _write_private(self.text, f"{text}\n".encode())
+        replace_file(self.text, f"{text}\n".encode(), durable=True)
 
 
 def _start_of(file: Path) -> bytes:
     with file.open("rb") as stream:
         return stream.read(MAX_BYTES)
-
-
-def _write_private(file: Path, data: bytes) -> None:
-    file.touch(0o600)
-    replace_file(file, data, durable=True)
 
 
 class Held(msgspec.Struct, array_like=True, frozen=True):

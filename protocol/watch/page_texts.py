@@ -95,5 +95,4 @@ class PageTexts:
         if list(copied.items()) != list(self._copied.items()):
             self._copied = copied
             with contextlib.suppress(OSError):
-                self._path.touch(0o600)
                 replace_file(self._path, msgspec.json.encode(copied))

@@ -44,6 +44,7 @@ from .protocol.base.errors import AtollError
 from .protocol.base.failed_imports import explain_failed_import
 from .protocol.base.host_limits import small_pools, thread_shortage
 from .protocol.base.printable import printable
+from .protocol.base.private_files import make_private_folder, private_opener
 from .protocol.base.state_folder import state_home
 from .suspension import suspend_children_too
 
@@ -208,8 +209,9 @@ def _defect(error: BaseException, state: Path | None) -> int:
     for folder in _places(state):
         path = folder / f"crash-{stamp}-{os.getpid()}.txt"
         try:
-            folder.mkdir(parents=True, exist_ok=True)
-            path.write_text(text, "utf-8", "replace")
+            make_private_folder(folder)
+            with open(path, "w", encoding="utf-8", errors="replace", opener=private_opener) as file:
+                file.write(text)  # An error's message may quote the data.
         except OSError:
             continue
         return _fail(

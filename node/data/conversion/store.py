@@ -18,6 +18,7 @@ from atoll.node.hub.access import cache_home
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
+from atoll.protocol.base.private_files import make_private_folder
 from atoll.protocol.base.units import several
 from atoll.protocol.sync.file_list import hash_range
 
@@ -165,7 +166,7 @@ def _write(path: Path, kind: Kind, version: int, folder: Path) -> _Record:
         _mask_tokens(output, kind)
     sizes = {}
     with disk_errors(folder):
-        folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)  # Only the user may be able to read the original.
+        make_private_folder(folder.parent)
         # Several nodes of one machine may convert the same file at once.
         with tempfile.TemporaryDirectory(dir=folder.parent, prefix=".new-") as scratch:
             for number, (name, texts) in enumerate(output.parts.items()):
