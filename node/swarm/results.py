@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
+from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.printable import harmless
 from atoll.protocol.rules.manifest import Manifest
 
@@ -73,7 +74,7 @@ def write_sample(
         if (found := child.result()) is None:
             return None
         path = out / "sample.txt"
-        path.write_text(found["text"] + "\n", "utf-8")
+        replace_file(path, f"{found['text']}\n".encode())  # It is private, because a model can repeat its data.
         shutil.rmtree(folder)
     except (OSError, ValueError, KeyError):
         return None
