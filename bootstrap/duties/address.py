@@ -84,7 +84,7 @@ async def _follow_address(server: Server, address: str) -> None:
             say(f"{cause}; publish this address: {address}")
             for file in filter(None, (options.run.folder / ADDRESS_FILE, options.address_file)):
                 try:
-                    replace_file(file, f"{address}\n".encode())
+                    replace_file(file, f"{address}\n".encode(), is_private=file != options.address_file)
                 except OSError as error:
                     server.warn(f"the new address could not be written to {file}: {error.strerror}")
         async with running(gossip.changed(phase), own.moved.wait()) as news:
@@ -130,7 +130,7 @@ def _tell(
     if options.address_file is not None:
         try:
             options.address_file.parent.mkdir(parents=True, exist_ok=True)
-            replace_file(options.address_file, f"{address}\n".encode())
+            replace_file(options.address_file, f"{address}\n".encode(), is_private=False)
         except OSError as error:
             fault = folder_error(options.address_file, error)
             raise type(fault)(str(fault).replace("--state", "--address-file")) from error

@@ -428,7 +428,7 @@ def _upload(facts: Facts) -> Judgement:
     if not cause:
         return None
     text = f"The model is not being uploaded to {publication.repository}: {inert(cause, 300)}."
-    command = "atoll export ADDRESS --push-to-hub NAME" + (" --private" if publication.is_private else "")
+    command = "atoll export ADDRESS --push-to-hub NAME" + ("" if publication.is_private else " --public")
     return Finding(f"{text} Check its messages, or upload the model yourself.", command)
 
 

@@ -304,7 +304,7 @@ def _sign(unsigned: Manifest, path: Path, key: Path, overwrite: bool) -> str:
         if not overwrite and os.path.lexists(path) and path.read_bytes() != text.encode():
             raise UsageError(f"{path} exists and describes another run; choose another path, or pass overwrite=True")
         files.publish(list(read_model_table(unsigned.model).pins().values()), files_beside(path))
-        replace_file(path, text.encode(), durable=True)
+        replace_file(path, text.encode(), durable=True, is_private=False)
     except OSError as error:
         raise StateError(f"cannot write {path}: {error.strerror or error}; choose another path") from None
     return text

@@ -84,7 +84,7 @@ def _has_generated_layout(text: str, whole: str) -> bool:
 def write_manifest(path: Path, text: str) -> None:
     """Replace the file at ``path`` atomically. Raises :class:`AtollError` if it cannot be written."""
     try:
-        replace_file(path, text.encode(), durable=True)
+        replace_file(path, text.encode(), durable=True, is_private=False)
     except OSError as error:
         what = f"cannot write {path}: {error.strerror or error}"
         if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EROFS):

@@ -233,7 +233,7 @@ def test_the_end_waits_for_the_last_loss_and_the_last_upload():
 def test_uploads_that_fail_or_stop_are_reported(run, error, seconds):
     run.publication = Publication("a/b", HOUR, run.now, is_private=True, error=error)
     assert run.go(seconds, tick=10 * MINUTE) == ["The upload fails"]
-    assert run.messages[0].body.endswith("--private")
+    assert run.messages[0].body.endswith("--push-to-hub NAME")
 
 
 @pytest.mark.parametrize("content", [b"", b"[1]", b'{"alerts": {"disk": {"told_at": "x"}}}', b"\xff"])

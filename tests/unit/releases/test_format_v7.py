@@ -147,9 +147,9 @@ def test_the_prompts_and_their_answers_are_read():
     assert is_part(read_json(OBSERVER / "answers.json"), msgspec.to_builtins(read_answers(Path("host"))))
 
 
-def test_the_uploads_continue_after_the_last_one(manifest):
+def test_the_uploads_continue_after_the_last_one():
     stored = read_json(OBSERVER / "published.json")
-    state = resumed(OBSERVER, PublishOptions("reef/released", stored["every"], keep=8, is_private=None), manifest)
+    state = resumed(OBSERVER, PublishOptions("reef/released", stored["every"], keep=8))
     assert state.url == stored["url"]
     assert state.outer_step == stored["outer_step"] > 0
 
