@@ -13,10 +13,11 @@ from urllib.parse import urlsplit
 
 import atoll
 from atoll.protocol.base.disk import replace_file
+from atoll.protocol.base.private_files import restrict
 from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.libp2p.daemon.proxied import TRUSTED_PROXIES
 from atoll.protocol.watch.hosted_links import note_folder
-from atoll.protocol.watch.link_files import LinkFiles, write_private
+from atoll.protocol.watch.link_files import LinkFiles
 from atoll.protocol.watch.page_texts import PageTexts
 from atoll.protocol.wire.address import Multiaddr, RunAddress, peer_of
 from atoll.protocol.wire.private_link import PrivateLink
@@ -157,10 +158,11 @@ def _write_entries(options: BootstrapOptions, address: str, invitation: str | No
     """Write the files from which nodes take their way into the run. Raises :class:`OSError`."""
     if options.address_file is not None:
         options.address_file.parent.mkdir(parents=True, exist_ok=True)
-        write = replace_file if invitation is None else write_private
-        write(options.address_file, f"{invitation or address}\n".encode())
+        if invitation is not None and options.address_file.is_file():  # It may have held the address of an open run.
+            restrict(options.address_file)
+        replace_file(options.address_file, f"{invitation or address}\n".encode(), is_private=invitation is not None)
     if invitation is not None:
-        write_private(LinkFiles(options.run.folder).invitation, f"{invitation}\n".encode())
+        replace_file(LinkFiles(options.run.folder).invitation, f"{invitation}\n".encode())
 
 
 def _tell(server: Server, address: str, invitation: str | None) -> None:

@@ -215,13 +215,11 @@ class HostFolder:
         text = json.dumps(msgspec.structs.asdict(settings), indent=2, default=OptionGroup.by_name)
         self.write("host.json", text + "\n")
 
-    def write(self, name: str, text: str, *, is_secret: bool = False) -> Path:
+    def write(self, name: str, text: str) -> Path:
         """Replace a file in the folder, and return its path."""
         file = self.path / name
         try:
             file.parent.mkdir(exist_ok=True)
-            if is_secret:
-                file.touch(0o600)
             replace_file(file, os.fsencode(text), durable=True)
         except OSError as error:
             raise folder_error(self.path, error) from None
@@ -297,7 +295,7 @@ class HostFolder:
         own = self.peer_id()
         invitation = Invitation.issue(manifest.run_id, load_identity(key), [own], uses=0, expires=LATEST)
         address = RunAddress(manifest.run_id, [f"/ip4/127.0.0.1/tcp/{PORT}/p2p/{own}"], invitation)
-        self.write(self.guest_invitation.name, f"{address.with_secret()}\n", is_secret=True)
+        self.write(self.guest_invitation.name, f"{address.with_secret()}\n")
 
     @property
     def public_invitation(self) -> Path:

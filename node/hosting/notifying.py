@@ -23,7 +23,7 @@ def checked_urls(values: Sequence[str]) -> list[str]:
 def keep_urls(folder: HostFolder, urls: Sequence[str]) -> None:
     """Replace the stored URLs."""
     if urls or folder.receivers.exists():
-        folder.write(folder.receivers.name, "".join(f"{url}\n" for url in urls), is_secret=True)
+        folder.write(folder.receivers.name, "".join(f"{url}\n" for url in urls))
 
 
 def stored_values(folder: HostFolder) -> list[str]:

@@ -79,7 +79,7 @@ async def copy_run(
     folder.write(folder.manifest.name, to_toml(manifest))
     ticket = None if address.invitation is None else address.invitation.ticket
     if ticket is not None and ticket.uses and all(issue.ticket != ticket for issue in issues):
-        folder.write(folder.invitation.name, f"{address.with_secret()}\n", is_secret=True)
+        folder.write(folder.invitation.name, f"{address.with_secret()}\n")
     return [text for text in known.peers if Multiaddr.parse(text).peer in peers]
 
 

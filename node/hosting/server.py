@@ -156,7 +156,7 @@ async def _invite_observer(server: Server, address: RunAddress, warn: Callable[[
     except AtollError as error:
         warn(f"the observer got no ticket: {error}; start `{server.folder.start_command}` again")
     else:
-        server.folder.write(server.folder.invitation.name, f"{row['invitation']}\n", is_secret=True)
+        server.folder.write(server.folder.invitation.name, f"{row['invitation']}\n")
 
 
 async def _observe(server: Server, address: RunAddress, warn: Callable[[str], None]) -> None:
@@ -177,7 +177,7 @@ async def _observe_once(server: Server, address: RunAddress) -> str | None:
         server.folder.give_observer_identity()
         invitation = server.folder.own_invitation(address.run_id) if server.has_tickets else None
         text = RunAddress(address.run_id, address.peers, invitation).with_secret()
-        file = server.folder.write(f"{OBSERVER_FOLDER}/address", f"{text}\n", is_secret=True)
+        file = server.folder.write(f"{OBSERVER_FOLDER}/address", f"{text}\n")
         earlier = last_event(file.parent / EVENT_FILE, ["exit"])
         words = ["observe", f"@{file}", f"--state={file.parent}", "--log=json", *(server.observer or ())]
         async with _running(server, words, subprocess.PIPE, subprocess.STDOUT, niceness=OBSERVER_NICENESS) as process:
@@ -239,7 +239,7 @@ def _entry(server: Server, address: RunAddress) -> str:
     if server.has_tickets and invitation is None:
         raise UsageError(f"the server has no invitation; save one as {folder.guest_invitation}")
     text = RunAddress(address.run_id, address.peers, invitation).with_secret()
-    return f"@{folder.write('planner-address', text, is_secret=True)}"
+    return f"@{folder.write('planner-address', text)}"
 
 
 async def _plan_once(server: Server, address: RunAddress, options: Sequence[str] = ()) -> bytes:

@@ -22,6 +22,7 @@ import msgspec
 from blake3 import blake3
 
 from atoll.protocol.base.errors import DataError, StateError
+from atoll.protocol.base.private_files import make_private_folder, private_opener
 from atoll.protocol.base.state_folder import state_home
 
 if TYPE_CHECKING:  # `atoll --help` imports this module.
@@ -185,8 +186,8 @@ def _add(folder: Path, locations: Mapping[str, str]) -> None:
     if not lines:
         return
     try:
-        folder.mkdir(parents=True, exist_ok=True)
-        with open(folder / FILE, "a", encoding="ascii", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
+        make_private_folder(folder)
+        with open(folder / FILE, "a", encoding="ascii", opener=private_opener) as file:
             file.write("".join(f"\n{line}" for line in lines))  # The line before may have been cut short.
     except OSError as error:
         raise StateError(

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import AtollError, PeerMisbehaved
+from atoll.protocol.base.private_files import make_private_folder
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import Ed25519Signer, Signer, load_identity, load_or_create_identity
 from atoll.protocol.wire.messages import decode, encode
@@ -80,13 +81,13 @@ class LinkFiles:
         if secret is None:
             secret = new_secret()
             with contextlib.suppress(OSError):  # Nobody learns the secret then, and the page stays shut.
-                write_private(self.page_key, f"{secret}\n".encode())
+                replace_file(self.page_key, f"{secret}\n".encode(), durable=True)
                 self.write_text(secret, self.url() or url)
         return secret
 
     def write(self, link: PrivateLink | None) -> None:
         """Store a link, or that there is none. Raises :class:`OSError`."""
-        write_private(self.record, b"" if link is None else encode(link))
+        replace_file(self.record, b"" if link is None else encode(link), durable=True)
         self.write_text(None if link is None else link.secret, self.url())
 
     def write_text(self, secret: str | None, url: str | None) -> None:
@@ -95,7 +96,7 @@ class LinkFiles:
             self.text.unlink(missing_ok=True)
             return
         text = url if secret is None else with_secret(url, secret)
-        write_private(self.text, f"{text}\n".encode())
+        replace_file(self.text, f"{text}\n".encode(), durable=True)
 
 
 class PreparedLink:
@@ -122,8 +123,8 @@ class PreparedLink:
         if self.read(manifest) is not None:
             return
         server = Ed25519Signer.generate()
-        self.folder.mkdir(0o700, parents=True, exist_ok=True)
-        write_private(self._identity, server.marshal())
+        make_private_folder(self.folder)
+        replace_file(self._identity, server.marshal(), durable=True)
         self._files.write(PrivateLink.sign(new_secret(), manifest.run_id, owner, [server.peer_id], now))
 
     def remove(self) -> None:
@@ -150,12 +151,3 @@ class PreparedLink:
 def _start_of(file: Path) -> bytes:
     with file.open("rb") as stream:
         return stream.read(MAX_BYTES)
-
-
-def write_private(file: Path, data: bytes) -> None:
-    """Replace a file that only its owner may read. Raises :class:`OSError`."""
-    file.touch(0o600)
-    if file.is_file():
-        with contextlib.suppress(OSError):  # Not every file system has modes.
-            file.chmod(0o600)
-    replace_file(file, data, durable=True)

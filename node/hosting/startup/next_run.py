@@ -167,7 +167,7 @@ def _must_sign_again(
 def _keep_receivers(earlier: HostFolder, folder: HostFolder) -> None:
     if earlier.receivers.is_file() and not folder.receivers.exists():
         try:
-            folder.write(folder.receivers.name, earlier.receivers.read_text("utf-8"), is_secret=True)
+            folder.write(folder.receivers.name, earlier.receivers.read_text("utf-8"))
         except OSError as error:
             raise folder_error(earlier.path, error) from None
 
