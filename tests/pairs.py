@@ -119,7 +119,7 @@ class Organiser:
 
     def create(self, features, path, inner_steps=2):
         """Write the signed manifest of a run with these features. Return False if a feature was refused at once."""
-        values = {"round.inner_steps": inner_steps, "round.quorum": 2, "round.silence": 3}
+        values = {"round.inner_steps": inner_steps, "round.quorum": 2, "round.silence": 3, "access.admit": "open"}
         for feature in features:
             values |= SETTINGS.get(feature, {})
         if "rounds by tokens" in features:

@@ -20,7 +20,7 @@ from atoll.protocol.watch.hosted_links import note_folder
 from atoll.protocol.watch.link_files import LinkFiles
 from atoll.protocol.watch.page_texts import PageTexts
 from atoll.protocol.wire.address import Multiaddr, RunAddress, peer_of
-from atoll.protocol.wire.private_link import PrivateLink
+from atoll.protocol.wire.private_link import PrivateLink, with_secret
 
 from ..options import BootstrapOptions
 from ..own_address import ADDRESS_FILE, is_public
@@ -44,8 +44,8 @@ async def announce_address(server: Server) -> None:
         device="none",
     )
     server.log.write("state", state="waiting" if transport.admission.is_shut_out else "serving")
-    _store_link(server, run)
-    _tell(server, address, _invitation(run, LinkFiles(server.folder).read()))
+    link = _store_link(server, run)
+    _tell(server, address, _invitation(run, LinkFiles(server.folder).read()), link)
     for line in () if options.as_json else server.roles.notes:
         say(line)
     _warn_of_reach(server)
@@ -129,8 +129,8 @@ def _only_near(addresses: list[str]) -> str:
     )
 
 
-def _store_link(server: Server, address: RunAddress) -> None:
-    """Write the link of a private page into the state folder, where this user's commands find it too."""
+def _store_link(server: Server, address: RunAddress) -> str | None:
+    """Return the link of a private page, and write it into the state folder, where this user's commands find it."""
     files = LinkFiles(server.folder)
     shown = PageTexts(server.folder, server.manifest, server.options.watch.recruiting).shown
     secret = files.page_secret(server.run.phases.newest.manifest, shown)
@@ -145,6 +145,7 @@ def _store_link(server: Server, address: RunAddress) -> None:
             files.write_text(secret, url)
         except OSError as error:
             server.warn(f"the link could not be written to {files.text}: {error.strerror}")
+    return with_secret(url, secret) if url and secret else None
 
 
 def _invitation(address: RunAddress, link: PrivateLink | None) -> str | None:
@@ -165,7 +166,7 @@ def _write_entries(options: BootstrapOptions, address: str, invitation: str | No
         replace_file(LinkFiles(options.run.folder).invitation, f"{invitation}\n".encode())
 
 
-def _tell(server: Server, address: str, invitation: str | None) -> None:
+def _tell(server: Server, address: str, invitation: str | None, link: str | None = None) -> None:
     options = server.options
     try:
         _write_entries(options, address, invitation)
@@ -183,6 +184,7 @@ def _tell(server: Server, address: str, invitation: str | None) -> None:
             "peer": server.run.signer.peer_id,
             "state": str(server.folder),
             "url": server.watch.url,
+            "link": link,
             "invitation": invitation,
             "forwarded": server.own.is_forwarded,
         }
@@ -193,9 +195,8 @@ def _tell(server: Server, address: str, invitation: str | None) -> None:
         print(invitation or address, flush=True)
     for line in _how_to_join(server, address, has_link=invitation is not None):
         say(line)
-    files = LinkFiles(server.folder)
-    if server.watch.url is not None and files.url():
-        say(f"the page is private, and opens with the link in {files.text}")
+    if link is not None:
+        say(f"the page is private, and opens with the link in {LinkFiles(server.folder).text}")
 
 
 def _how_to_join(server: Server, address: str, *, has_link: bool) -> list[str]:

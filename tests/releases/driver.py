@@ -102,6 +102,10 @@ class Driver:
         return self.outputs[label][-1]
 
     def sign(self, protocol, quorum, more=""):
+        if "[access]" not in more:
+            more += "\n[access]\n"
+        if "admit" not in more:
+            more = more.replace("[access]", '[access]\nadmit = "open"')
         Path("run.toml").write_text(DRAFT.format(protocol=protocol, quorum=quorum, rounds=ROUNDS) + more)
         self.command("manifest", "sign", "run.toml", "--key", "owner.key")
         self.json("manifest show", "manifest", "show", "run.toml")
@@ -124,7 +128,7 @@ class Driver:
         rows = [{"prompt": f"{a}+{b}=", "completion": str(a + b)} for a in range(0, 120, 9) for b in range(0, 120, 11)]
         write_rows("sums.jsonl", rows)
         listen, folder = free_address(), ("--state", f"{HERE}/host")
-        planned = (*SMALL, "--gpu", "cpu", "--nodes", nodes, "--name", "released", *plan)
+        planned = (*SMALL, "--gpu", "cpu", "--nodes", nodes, "--name", "released", "--admit=open", *plan)
         if rounds is not None:
             # A node's round has 5 steps of 2 sequences of 32 tokens.
             planned += ("--tokens", rounds * nodes * 5 * 2 * 32)

@@ -22,7 +22,7 @@ def new_model():
 
 def create():
     torch.manual_seed(0)
-    settings = {"round": {"silence": 10.0}}
+    settings = {"round": {"silence": 10.0}, "access": {"admit": "open"}}
     atoll.create_run(
         new_model(), name="released", inner_steps=5, rounds=3, batch_size=BATCH, peers=2, quorum=2, settings=settings
     )

@@ -255,7 +255,7 @@ class Runs(Driver):
     def boxes(self, versions, maker=None):
         """Train a new run of two stages with one box of each version, and return the boxes."""
         stages = ("--stages", 2, "--rounds", ROUNDS, "--quorum", len(versions), "--data", f"{HERE}/text.txt")
-        self.command("manifest", "new", *SMALL, *stages, "--name", "released", version=maker)
+        self.command("manifest", "new", "--admit=open", *SMALL, *stages, "--name", "released", version=maker)
         self.command("manifest", "sign", "run.toml", "--key", "owner.key", version=maker)
         bootstrap, address = self.serve("bootstrap")
         boxes = [self.join("node", name, address, "--processes", 2, version=of) for name, of in versions.items()]
@@ -332,7 +332,7 @@ class Runs(Driver):
         rounds = ("--rounds", ROUNDS, "--quorum", len(versions), "--batch", 2, "--inner-steps", 5)
         rounds += ("--nodes", len(versions), "--set=round.silence=10")
         data = ("--data", f"{HERE}/chats.jsonl")
-        self.command("manifest", "new", *model, *rounds, *data, "--name", "released", version=maker)
+        self.command("manifest", "new", "--admit=open", *model, *rounds, *data, "--name", "released", version=maker)
         self.command("manifest", "sign", "run.toml", "--key", "owner.key", version=maker)
         # Signing names the folders by paths of this machine, which stored files must not have. Once their files are
         # pinned, it keeps any name.
@@ -595,7 +595,7 @@ class Runs(Driver):
         self.stop("a host", host)
         plan = (*SMALL, "--gpu", "cpu", "--nodes", 2, "--name", "next", "--data", f"{HERE}/sums.jsonl", *both)
         plan += ("--tokens", ROUNDS * 2 * 5 * 2 * 32, "--anchor-every", 1)
-        plan += ("--set=protocol=11",)  # Otherwise, followers of 0.10.0 wait until they are updated.
+        plan += ("--admit=open", "--set=protocol=11")  # Otherwise, followers of 0.10.0 wait until they are updated.
         host = self.start("next", "host", "--after", f"{HERE}/host", "--state", f"{HERE}/next", *plan, "--json")
         final = host.wait_for("digest", 3 * START, outer_step=ROUNDS)["digest"]
         self.outputs["host --after"].append(json.loads(host.out.read_text()))

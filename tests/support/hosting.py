@@ -17,10 +17,13 @@ SMALL = [
 PORTS = itertools.count(20000 + os.getpid() % 100 * 100)
 
 
-def small_run():
-    """Return :data:`SMALL` with the failure timeout for real processes on this machine, and without audits."""
+def small_run(admit="open"):
+    """Return :data:`SMALL` with the failure timeout for real processes on this machine, and without audits.
+
+    With ``admit=None``, the run is private, as by default.
+    """
     words = [f"round.silence={silence()}" if word.startswith("round.silence=") else word for word in SMALL]
-    return [*words, "--no-audit"]
+    return [*words, "--no-audit", *([f"--admit={admit}"] if admit else [])]
 
 
 def free_port():

@@ -62,7 +62,7 @@ def scenario(internet, here, model, data):
             return Process(here, name, words, network=internet.names[host], module=(module,))
 
     url = f"http://{internet.addresses[0]}:8080"
-    readme = "--model", str(model), "--lora", "8", "--data", str(data)
+    readme = "--model", str(model), "--lora", "8", "--data", str(data), "--admit", "open"
     server = start(0, "server", "host", *readme, "--public-name", internet.addresses[0], "--skip-check")
     server.wait("the join command", lambda: f"atoll node {url}" in server.out.read_text(), WHOLE_RUN)
     honest = start(1, "honest", "node", url, "--threads", "1")

@@ -4,7 +4,6 @@ import json
 import signal
 import sys
 import time
-import urllib.request
 
 import pytest
 
@@ -12,10 +11,10 @@ from atoll.node.hosting.folder import HostFolder
 from atoll.node.models.config import InnerConfig
 from atoll.node.training.schedule import rate
 from atoll.protocol.wire.identity import load_or_create_identity
+from tests.support.browser import fetch
 from tests.support.hosting import corpus, free_port
 from tests.support.receiver import receiver
 
-from ...support.slowness import scaled
 from ..harness import LEAVE, MODEL, START, Process, place
 from .owner_commands import atoll
 from .paced_steps import pace_steps
@@ -88,8 +87,7 @@ def test_a_short_run_tunes_itself_survives_a_restart_and_ends_on_time(tmp_path, 
         assert not any("round.inner_steps" in phase["changes"] for phase in history)
         host.wait("a message for each change", lambda: len(changes_told()) >= len(history) - 1)
         assert len(changes_told()) == len(history) - 1
-        with urllib.request.urlopen(f"{served['url']}api/run", timeout=scaled(30)) as response:
-            page = json.load(response)
+        page = json.loads(fetch(f"{served['url']}api/run", served.get("link", "")))
         assert [phase["tuned"] for phase in page["phases"]] == [True] * (len(history) - 1)
         host.signal(signal.SIGTERM)
         assert host.ended(LEAVE) == 0

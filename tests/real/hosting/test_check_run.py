@@ -25,6 +25,7 @@ TINY_RUN = [
     *("--preset", "demo", "--gpu", "cpu", "--nodes", "2", "--batch", "2", "--step-time", "2s"),
     *("--set=model.layers=1", "--set=model.width=24", "--set=model.ffn=32", "--set=model.context=16"),
     *("--set=state.chunk=1024", "--no-auto-tune", "--no-observer", "--public-name", "127.0.0.1", "--http", "0"),
+    "--admit=open",
 ]
 
 

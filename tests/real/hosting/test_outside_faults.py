@@ -4,14 +4,13 @@ import json
 import signal
 import sys
 import time
-import urllib.request
 
 import pytest
 
 from tests.support import tiny_models
+from tests.support.browser import fetch
 from tests.support.mock_hub import ALLOWANCE, MODEL, NAME, MockHub
 
-from ...support.slowness import scaled
 from ..harness import LEAVE, LOOPBACK, START, Process, place, silence, text_folder, until
 from .owner_commands import atoll
 
@@ -40,13 +39,14 @@ class Lab:
 
     def serve(self, *settings, options=()):
         manifest = str(self.here.folder / "run.toml")
-        usual = ["-r", "100000", "-H", "10", "--set=inner.batch=2", f"--set=round.silence={silence()}"]
+        usual = ["--admit=open", "-r", "100000", "-H", "10", "--set=inner.batch=2", f"--set=round.silence={silence()}"]
         self.succeed("manifest", "new", "-o", manifest, *usual, *settings)
         self.succeed("manifest", "sign", manifest, "--key", self.key)
         arguments = ["bootstrap", "-m", manifest, "--state", str(self.here.folder / "bootstrap"), "--listen", LOOPBACK]
         server = Process(self.here, "bootstrap", [*arguments, "--http", "0", "--json", *options])
         served = json.loads(server.wait("its address", server.out.read_text))
         self.address, self.url = served["address"], served["url"].rstrip("/")
+        self.link = served.get("link", "")
 
     def start(self, name, *options, command="node", address=None):
         arguments = [command, address or self.address, "--state", str(self.here.folder / name), *options]
@@ -57,8 +57,8 @@ class Lab:
 
     def shown(self, state):
         """Return the reasons of the peers that the page shows in a state."""
-        with urllib.request.urlopen(f"{self.url}/api/run", timeout=scaled(30)) as response:
-            return [peer["reason"] for peer in json.load(response)["peers"] if peer["state"] == state]
+        peers = json.loads(fetch(f"{self.url}/api/run", self.link))["peers"]
+        return [peer["reason"] for peer in peers if peer["state"] == state]
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""A run among friends: `atoll host --admit link`, from the first node to a replaced link and the next run."""
+"""A run among friends: `atoll host` with its link, from the first node to a replaced link and the next run."""
 
 import json
 import re
@@ -79,8 +79,8 @@ def stop(process):
 def test_a_link_opens_the_run_until_it_is_replaced(tmp_path):
     with place(tmp_path) as here:
         machines = Machines(here, tmp_path)
-        options = *small_run(), "--data", corpus(tmp_path / "corpus"), "--no-observer"
-        server, link = machines.host("server", *options, "--admit", "link", *local_ports())
+        options = *small_run(admit=None), "--data", corpus(tmp_path / "corpus"), "--no-observer"
+        server, link = machines.host("server", *options, *local_ports())
         url, address = split_link(link)[0], (server.state / "address").read_text().strip()
         assert len(link) < 100
 
@@ -111,7 +111,7 @@ def test_friends_behind_nat_train_by_the_link_and_nobody_else_gets_anything(tmp_
 
 def behind_nat(machines, internet):
     public, *homes = internet.names
-    options = *small_run(), "--data", corpus(machines.folder / "corpus"), "--no-observer", "--admit", "link"
+    options = *small_run(admit=None), "--data", corpus(machines.folder / "corpus"), "--no-observer"
     server, link = machines.host("server", *options, "--public-name", internet.addresses[0], network=public)
     url, _ = split_link(link)
     nodes = [machines.start(name, "node", link, *CPU, network=home) for name, home in zip("ab", homes, strict=True)]
@@ -148,7 +148,7 @@ def behind_nat(machines, internet):
 def test_a_second_server_shares_the_link_and_catches_up_with_a_new_one(tmp_path):
     with place(tmp_path) as here:
         machines = Machines(here, tmp_path)
-        options = *small_run(), "--data", corpus(tmp_path / "corpus"), "--no-observer", "--admit", "link"
+        options = *small_run(admit=None), "--data", corpus(tmp_path / "corpus"), "--no-observer"
         first, link = machines.host("first", *options, *local_ports())
         key = str(first.state / "owner.key")
         second, its_link = machines.host("second", "--join", link, "--no-observer", *local_ports())
@@ -175,8 +175,8 @@ def test_a_second_server_shares_the_link_and_catches_up_with_a_new_one(tmp_path)
 def test_a_browser_shows_the_page_and_a_follower_goes_on_to_the_next_run(tmp_path):
     with place(tmp_path) as here:
         machines = Machines(here, tmp_path)
-        options = *small_run(), "--data", corpus(tmp_path / "corpus"), "--no-observer"
-        server, link = machines.host("server", *options, "--admit", "link", *local_ports())
+        options = *small_run(admit=None), "--data", corpus(tmp_path / "corpus"), "--no-observer"
+        server, link = machines.host("server", *options, *local_ports())
         follower = machines.start("friend", "node", link, "--follow", *CPU)
         first_ticket = follower.wait_for("ticket")["ticket"]
         if CHROMIUM is not None:

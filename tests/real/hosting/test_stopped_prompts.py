@@ -27,7 +27,7 @@ def test_new_prompts_are_answered_after_a_stop(tmp_path):
         assert done.returncode == 0, done.stderr
 
     def api(route):
-        return json.loads(fetch(f"{served['url']}api/{route}"))
+        return json.loads(fetch(f"{served['url']}api/{route}", served["link"]))
 
     model, data = write_chat_model(tmp_path / "model"), write_conversations(tmp_path / "corpus")
     prompts = tmp_path / "prompts.txt"

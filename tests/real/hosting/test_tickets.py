@@ -7,7 +7,7 @@ import contextlib
 import json
 import sys
 import time
-import urllib.request
+import urllib.error
 
 import pytest
 
@@ -23,6 +23,7 @@ from atoll.protocol.wire.transport import Standing
 from tests.simulated.swarm import manifest as simulated_manifest
 from tests.simulated.tickets import OWNER as SIMULATED_OWNER
 from tests.simulated.tickets import with_tickets
+from tests.support.browser import fetch
 
 from ...support.slowness import scaled
 from ..harness import OWNER, Process, lies_at, place, small_manifest, text_folder, until
@@ -82,8 +83,10 @@ def test_volunteers_join_by_invitation_and_leave_when_it_is_revoked(tmp_path):
         reached = b.round
         b.wait("more commits", lambda: b.round > reached + 1)
 
-        with urllib.request.urlopen(served["url"].rstrip("/") + "/api/run", timeout=scaled(30)) as response:
-            page = response.read().decode()
+        with pytest.raises(urllib.error.HTTPError, match="401") as refused:
+            fetch(f"{served['url']}api/run")
+        refused.value.close()
+        page = fetch(f"{served['url']}api/run", served["link"])
         assert b.peer in page
         assert "127.0.0.1" not in page
         assert "atoll:" not in page

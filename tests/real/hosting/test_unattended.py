@@ -5,16 +5,15 @@ import os
 import shlex
 import signal
 import sys
-import urllib.request
 
 import pytest
 
+from tests.support.browser import fetch
 from tests.support.hosting import free_port, small_run
 from tests.support.mock_hub import NAME
 from tests.support.mock_hub_uploads import TOKEN, UploadHub
 from tests.support.receiver import SECRET, receiver
 
-from ...support.slowness import scaled
 from ..harness import LEAVE, START, Process, place, text_folder
 from .owner_commands import atoll
 
@@ -80,7 +79,7 @@ def test_no_fault_ends_a_node_and_each_gives_two_messages(tmp_path, monkeypatch)
         for name, value in (variables | {"NO_PROXY": "127.0.0.1", "HF_HUB_DISABLE_XET": "1"}).items():
             monkeypatch.setenv(name, value)
         (tmp_path / "webhook").write_text(hook.url)
-        small = small_run()
+        small = small_run(admit=None)
         words = ["host", *small, "--inner-steps", "20", "--data", f"hf://{NAME}", "--json"]
         words += ["--public-name", "127.0.0.1", "--listen", f"127.0.0.1:{free_port()}", "--http", "0", "--observer"]
         words += ["--set=inner.warmup=0"]  # Otherwise a high learning rate would take long to do harm.
@@ -132,8 +131,7 @@ def test_no_fault_ends_a_node_and_each_gives_two_messages(tmp_path, monkeypatch)
         first, second = ({event["commit"]: event["digest"] for event in node.all("digest")} for node in nodes)
         assert {first[commit] == second[commit] for commit in first.keys() & second.keys()} == {True}
         assert len(hook.messages) > len(expected), "there was no summary"
-        with urllib.request.urlopen(f"{served['url']}api/run", timeout=scaled(30)) as response:
-            page = response.read().decode()
+        page = fetch(f"{served['url']}api/run", served["link"])
         assert json.loads(page)["published"]["url"] == f"{hub.endpoint}/{REPOSITORY}"
         succeed(*export, "-o", tmp_path / "exported")
         host.signal(signal.SIGTERM)

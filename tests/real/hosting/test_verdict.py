@@ -55,10 +55,12 @@ def test_the_page_shows_wrong_answers_the_verdict_and_right_answers_after_the_ex
     with place(tmp_path) as here:
         host = Process(here, "host", words)
         served = json.loads(host.wait("its address", host.out.read_text, 300))
-        host.wait("the first loss", lambda: json.loads(fetch(f"{served['url']}api/curve"))["validation"])
+        host.wait(
+            "the first loss", lambda: json.loads(fetch(f"{served['url']}api/curve", served["link"]))["validation"]
+        )
         first_end = train()
         with chromium() as browser:
-            page, problems = open_page(browser, served["url"])
+            page, problems = open_page(browser, served["link"])
             assert answers_at(first_end) != list(FACTS.values())
             assert "still falling" in page.inner_text("#verdict")
             assert float(page.inner_text("#drift")) > 0

@@ -9,7 +9,6 @@ import signal
 import subprocess
 import sys
 import threading
-import urllib.request
 
 import pytest
 import torch
@@ -17,6 +16,7 @@ from safetensors.torch import load_file
 
 import atoll
 from atoll.protocol.base.errors import ConfigError, NetworkError, ResourceError, StateLocked, UsageError
+from tests.support.browser import fetch
 
 from ...support.api_models import SAMPLES, MasterWeights, Net, WithCopy, count_up, counter, floats, learn, loss_of
 from ...support.slowness import scaled
@@ -177,8 +177,8 @@ def test_ordinary_mistakes_are_reported_and_the_page_shows_the_loop(lab):  # noq
         loaded.update(floats(model))
 
         def page(route):
-            with urllib.request.urlopen(json.loads(lab.bootstrap.out.read_text())["url"] + route) as response:
-                return response.read().decode()
+            served = json.loads(lab.bootstrap.out.read_text())
+            return fetch(served["url"] + route, served["link"])
 
         until("the page has the metric", lambda: "reward" in page("metrics"), 30)
         assert "atoll.join" in page("api/run")
