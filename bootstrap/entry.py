@@ -18,7 +18,7 @@ from atoll.monitoring.options import listen as listen_for_page
 from atoll.monitoring.service import Watch
 from atoll.protocol.base.event_log import EVENT_FILE, EventLog
 from atoll.protocol.base.shutdown import ending, on_signals
-from atoll.protocol.base.state_folder import IRREPLACEABLE, StateFolder, folder_error
+from atoll.protocol.base.state_folder import IRREPLACEABLE, StateFolder
 from atoll.protocol.joining.joined_run import Role, join_run
 from atoll.protocol.libp2p.peers.peer_cache import PeerBook
 from atoll.protocol.membership.names import NameBook
@@ -35,7 +35,7 @@ from .archive import archive_events, check_archive
 from .duties import DUTIES
 from .duties.traffic import with_helper_share
 from .options import BootstrapOptions as BootstrapOptions
-from .options import Run, check_options
+from .options import check_options
 from .options import load_run as load_run
 from .own_address import OwnAddress, run_address
 from .ports import keep_ports, same_ports, wait_for_ports, were_there
@@ -73,8 +73,8 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         page = options.watch if shared_port is None else replace(options.watch, http=f"{LOOPBACK}:0")
         watch = await stack.enter_async_context(Watch(page))
         is_new_run = not (is_further_server or (run.folder / IDENTITY_FILE).exists())
-        if not is_further_server:
-            _take_prepared_link(run)
+        if run.files is not None and not is_further_server:
+            PreparedLink(run.files).give_to(run.folder, run.manifest)
         signer, warning = open_identity(run.folder / IDENTITY_FILE)
         # `atoll run` recognises a new run by this name.
         NameBook(run.folder).add({signer.peer_id: "bootstrap"} if is_new_run else {})
@@ -100,14 +100,6 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
             await stack.enter_async_context(own.behind_router(options.announce, page_port, say, partial(warn, log)))
         await serve(transport, signer, phases, options, log=log, watch=watch, own=own, book=book, first_data=first_data)
         return ending().code
-
-
-def _take_prepared_link(run: Run) -> None:
-    try:
-        if run.files is not None:
-            PreparedLink(run.files).give_to(run.folder, run.manifest)
-    except OSError as error:
-        raise folder_error(run.folder, error) from None
 
 
 async def serve(

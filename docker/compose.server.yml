@@ -5,7 +5,7 @@
 #   ATOLL_RUN=/srv/run ATOLL_HOST=run.example.org docker compose -f docker/compose.server.yml up -d --build
 #   docker compose -f docker/compose.server.yml exec bootstrap cat /state/invitation
 #
-# The second command prints what admits volunteers to a private run. An open run has /state/address instead.
+# The second command prints what volunteers join with. In a private run, send it like a password.
 #
 # Set these in the environment or in the file docker/.env, which later commands read too:
 #   ATOLL_RUN            absolute path of the folder with the signed run.toml and its run.files; keep your key elsewhere
@@ -71,6 +71,7 @@ services:
       driver: local
     environment:
       ATOLL_MANIFEST: /state/run/run.toml
+      ATOLL_ADDRESS_FILE: /state/invitation
       ATOLL_LISTEN: /ip4/0.0.0.0/tcp/31337
       ATOLL_ANNOUNCE: /${ATOLL_HOST_KIND:-dns4}/${ATOLL_HOST:?set ATOLL_HOST to the public name of this server}/tcp/${ATOLL_PORT:-31337}
       ATOLL_ARCHIVE_SIZE: ${ATOLL_ARCHIVE_SIZE:-20GB}

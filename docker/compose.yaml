@@ -9,6 +9,7 @@
 #   ATOLL_MANIFEST_FILE   absolute path of your signed manifest ($PWD/run.toml); without it, the bootstrap peer creates
 #                         a small demo run, which is private if one of its ports is published beyond 127.0.0.1
 #   ATOLL_TEXT            absolute path of the training text (a folder or file), if the manifest trains on text
+#   ATOLL_ADMIT           `open` lets anybody join the demo run, wherever it is published
 #   ATOLL_ROUNDS          number of rounds of the demo run
 #   ATOLL_ANNOUNCE        addresses at which nodes reach the bootstrap peer, separated by spaces
 #   ATOLL_PUBLISH         host address on which the bootstrap peer's port is published (default: 127.0.0.1)
@@ -90,6 +91,7 @@ services:
       ATOLL_ADDRESS_FILE: /run/atoll/address
       ATOLL_ROUNDS: ${ATOLL_ROUNDS:-60}
       ATOLL_HTTP: 0.0.0.0:8080
+      ATOLL_ADMIT: ${ATOLL_ADMIT:-}
       ATOLL_PUBLISHED_AT: ${ATOLL_PUBLISH:-127.0.0.1} ${ATOLL_HTTP_PUBLISH:-127.0.0.1:8080}
     volumes:
       - bootstrap:/state

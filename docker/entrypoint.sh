@@ -71,16 +71,32 @@ is_program() (
     exit 1
 )
 
+# Compose states where it publishes the bootstrap peer's two ports.
+is_on_loopback() {
+    case ${ATOLL_PUBLISHED_AT:-} in
+    127.*" "127.*) return 0 ;;
+    *) return 1 ;;
+    esac
+}
+
+# A demo that was created on loopback is open, and must not reach the network by mistake.
+check_demo() {
+    if [ -z "${ATOLL_PUBLISHED_AT:-}" ] || is_on_loopback || [ "${ATOLL_ADMIT:-}" = open ]; then return; fi
+    if grep -q '^admit *= *"open"' "$ATOLL_MANIFEST"; then
+        echo "atoll: error: anybody could join this run at the published ports; start a private one after" \
+            "\`docker compose down --volumes\`, or set ATOLL_ADMIT=open" >&2
+        exit 2
+    fi
+}
+
 make_manifest() {
     echo "atoll: no manifest was given; creating and signing a demo manifest with ${ATOLL_ROUNDS:-60} rounds" >&2
     # The file gets its final name only after it is signed.
     draft=$state/manifest.part
     rm -f "$draft"
-    # The demo is open only if Compose publishes both of its ports on loopback.
-    case ${ATOLL_PUBLISHED_AT:-} in
-    127.*" "127.*) admit=open ;;
-    *) admit=link ;;
-    esac
+    admit=link
+    if is_on_loopback; then admit=open; fi
+    admit=${ATOLL_ADMIT:-$admit}
     atoll manifest new --name compose --rounds "${ATOLL_ROUNDS:-60}" --admit "$admit" -o "$draft" >/dev/null
     atoll manifest sign "$draft" --key "$state/owner.key" >/dev/null
     mv "$draft" "$ATOLL_MANIFEST"
@@ -96,9 +112,12 @@ bootstrap)
         else
             ATOLL_MANIFEST=$state/manifest.toml
             if [ ! -e "$ATOLL_MANIFEST" ]; then make_manifest; fi
+            check_demo
         fi
         export ATOLL_MANIFEST
     fi
+    # The address of a private run admits nodes, so it stays out of the log if a file has it.
+    if [ -n "${ATOLL_ADDRESS_FILE:-}" ]; then exec >/dev/null; fi
     exec atoll bootstrap "$@"
     ;;
 node | observe)

@@ -576,7 +576,7 @@ def prompts(
     json: JsonOption = False,
     timeout: QueryTimeoutOption = 20.0,
 ) -> int:
-    """Replace the prompts whose answers the web page shows. The page is public, and so are they.
+    """Replace the prompts whose answers the web page shows. Whoever sees the page sees them.
 
     Examples:
 

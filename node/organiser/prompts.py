@@ -71,7 +71,7 @@ def _read(name: str, data: Iterable[str | Path], columns: str | None, report: Re
     real = Path(os.path.realpath(name))
     if any(real.is_relative_to(os.path.realpath(path)) for path in data):
         raise UsageError(
-            f"{name} is part of the run's data, and the page is public; write the prompts into a file elsewhere, or "
+            f"{name} is part of the run's data, which the page would show; write the prompts into a file elsewhere, or "
             "look at held-out rows with `atoll generate ADDRESS --held-out 5`"
         )
     rows = _rows(name)

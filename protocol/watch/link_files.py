@@ -9,6 +9,7 @@ from pathlib import Path
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import AtollError, PeerMisbehaved
 from atoll.protocol.base.private_files import make_private_folder
+from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import Ed25519Signer, Signer, load_identity, load_or_create_identity
 from atoll.protocol.wire.messages import decode, encode
@@ -132,20 +133,24 @@ class PreparedLink:
         for file in (self._files.record, self._identity):
             file.unlink(missing_ok=True)
 
-    def give_to(self, state: Path, manifest: Manifest) -> None:
-        """Copy the identity and the link into the state folder of a first server, unless that has its own.
+    def give_to(self, state: Path, manifest: Manifest) -> bool:
+        """Copy the identity and the link into the state folder of a first server. Raises :class:`AtollError`.
 
-        Raises:
-            OSError: The link cannot be written.
-            StateError: An identity cannot be read or written.
+        Returns:
+            False if the link is of no use there, because the folder has another identity.
         """
         link = self.read(manifest)
         files = LinkFiles(state)
         if link is None or files.is_private:
-            return
+            return True
         server = load_or_create_identity(state / "identity.key", load_identity(self._identity))
-        if link.issue.ticket.names(server.peer_id):
+        if not link.issue.ticket.names(server.peer_id):
+            return False
+        try:
             files.write(link)
+        except OSError as error:
+            raise folder_error(state, error) from None
+        return True
 
 
 def _start_of(file: Path) -> bytes:

@@ -103,6 +103,15 @@ def test_the_demo_is_open_only_on_loopback(tmp_path: Path, published: str, admit
     assert files_beside(Path(made[-1])) == files_beside(tmp_path / "manifest.toml"), "the link must stay beside it"
 
 
+def test_an_open_demo_is_published_only_on_request(tmp_path: Path) -> None:
+    (tmp_path / "manifest.toml").write_text('[access]\nadmit = "open"\n')
+    published = {"ATOLL_PUBLISHED_AT": "0.0.0.0 127.0.0.1:8080", "ATOLL_ADDRESS_FILE": "address"}
+    refused = entrypoint(tmp_path, "bootstrap", **published)
+    assert (refused.returncode, "ATOLL_ADMIT=open" in refused.stderr) == (2, True)
+    served = entrypoint(tmp_path, "bootstrap", ATOLL_ADMIT="open", **published)
+    assert (served.returncode, served.stdout) == (0, ""), "the address stays out of the log"
+
+
 def test_a_bootstrap_peer_takes_the_manifest_it_is_given(tmp_path: Path) -> None:
     done = entrypoint(tmp_path, "bootstrap", ATOLL_MANIFEST="/run.toml")
     assert done.stdout == "atoll bootstrap address= manifest=/run.toml\n"

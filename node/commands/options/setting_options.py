@@ -72,6 +72,5 @@ AdmitOption = Annotated[
         "--admit",
         "Who may join: those with the private link, those with a personal ticket, strangers who have earned it, or "
         "with open anybody.",
-        default="link",
     ),
 ]

@@ -105,6 +105,8 @@ def with_earlier_options(given: HostOptions) -> HostOptions:
     if given.call.manifest is not None and not is_resumed:
         earlier.check_next(load_signed(Path(given.call.manifest)))
     stored = folder.load()
+    if folder.held_run(stored) is None:
+        _check_admission(earlier, given)
     remembered = {} if stored is None else stored.options.by_name()
     options = earlier.settings.options.by_name()
     carried = {name: options[name] for name in OF_THE_MACHINE if name in options and name not in remembered}
@@ -206,6 +208,16 @@ def _keeps_link(earlier: HostFolder, folder: HostFolder) -> bool:
 
 def _named(runs: list[bytes]) -> str:
     return " and ".join(f"run {run.hex()[:12]}" for run in runs)
+
+
+def _check_admission(earlier: EarlierRun, given: HostOptions) -> None:
+    """Keep a run whose members were chosen one by one from being followed by one with a shared link by mistake."""
+    admit = earlier.manifest.access.admit
+    is_personal = admit in ("ticket", "list") and not earlier.folder.link.is_private
+    is_signed = given.call.manifest is not None or given.call.join is not None
+    is_chosen = given.run.admit is not None or any("access.admit" in word for word in given.run.settings or ())
+    if is_personal and not is_signed and not is_chosen:
+        raise UsageError(f"the earlier run had --admit {admit}; repeat that, or give --admit link for one shared link")
 
 
 def _succession_in(folder: HostFolder, manifest: Manifest) -> Succession | None:

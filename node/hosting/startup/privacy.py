@@ -46,10 +46,12 @@ def take_prepared_link(host: Host, source: Path) -> None:
     """Start with the link that was signed together with the manifest in ``source``."""
     if host.options.peer or host.given.call.after is not None:
         return  # A further server gets the link from the first, and the next run keeps the earlier one.
-    try:
-        PreparedLink(files_beside(source)).give_to(host.folder.path, load_signed(source))
-    except OSError as error:
-        raise folder_error(host.folder.path, error) from None
+    is_usable = PreparedLink(files_beside(source)).give_to(host.folder.path, load_signed(source))
+    if not is_usable and host.given.server.key is None:
+        raise UsageError(
+            f"the link of {source} was signed for another server than {host.folder.identity}; choose a new folder "
+            "with --state, or give --key to sign one for this server"
+        )
 
 
 def keep_link(host: Host, manifest: Manifest, key: Path | None) -> None:

@@ -5,12 +5,13 @@ To a signed manifest, a link is one ticket among others. Only a command line and
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from atoll.protocol.base.errors import StateError
+from atoll.protocol.base.errors import StateError, UsageError
 from atoll.protocol.rules.manifest import AUTO, Manifest
 from atoll.protocol.sync.files import files_beside
 from atoll.protocol.watch.link_files import PreparedLink
@@ -18,6 +19,8 @@ from atoll.protocol.wire.identity import load_identity
 
 KEY = "access.admit"
 LINK = "link"
+_OPEN_BY_DEFAULT = re.compile(rb'^admit *= *"open" *# "open"(?!.*in a draft)', re.MULTILINE)
+"""The line that drafts got up to 0.11.0, whose comment did not mention a link."""
 
 
 def asks_for_link(raw: Mapping[str, Any]) -> bool:
@@ -31,6 +34,15 @@ def with_tickets(raw: Mapping[str, Any]) -> dict[str, Any]:
     if not asks_for_link(raw):
         return dict(raw)
     return {**raw, "access": {**raw.get("access", {}), "admit": "ticket"}}
+
+
+def check_chosen(file: Path, draft: bytes) -> None:
+    """Raise :class:`UsageError` if an unsigned draft may be open only because that was the default."""
+    if _OPEN_BY_DEFAULT.search(draft):
+        raise UsageError(
+            f'{file} says admit = "open", which was the default when it was written; change that to "link" for a '
+            "private run, or delete the comment on that line to let anybody join"
+        )
 
 
 def prepare_link(file: Path, manifest: Manifest, key: Path, *, has_link: bool) -> None:

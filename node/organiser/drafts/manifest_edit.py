@@ -10,6 +10,7 @@ from typing import Any
 from atoll.node.models.config import descriptions, to_toml
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import ManifestError, ResourceError, StateError
+from atoll.protocol.base.private_files import restrict
 from atoll.protocol.rules.manifest import AUTO, Manifest
 from atoll.protocol.rules.manifest_file import automatic, replace_draft_heading
 
@@ -81,10 +82,13 @@ def _has_generated_layout(text: str, whole: str) -> bool:
     return known.union(re.findall("#.*", whole)).issuperset(re.findall("#.*", text))
 
 
-def write_manifest(path: Path, text: str) -> None:
-    """Replace the file at ``path`` atomically. Raises :class:`AtollError` if it cannot be written."""
+def write_manifest(path: Path, text: str, manifest: Manifest) -> None:
+    """Replace the file at ``path`` by the text of ``manifest``. Raises :class:`AtollError` if it cannot be written."""
+    quotes_data = bool(manifest.data.get("system_prompt"))
+    if quotes_data and path.is_file():
+        restrict(path)
     try:
-        replace_file(path, text.encode(), durable=True, is_private=False)
+        replace_file(path, text.encode(), durable=True, is_private=quotes_data)
     except OSError as error:
         what = f"cannot write {path}: {error.strerror or error}"
         if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EROFS):

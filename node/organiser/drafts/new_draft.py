@@ -70,7 +70,7 @@ def write_draft(output: Path, options: DraftOptions) -> Draft:
     for folder in options.folders:
         check_apart(folder, output, "-o")
     made = make_draft(options, repair_text(output.stem or "run"))
-    write_manifest(output, made.text)
+    write_manifest(output, made.text, made.manifest)
     rounds = made.manifest.budget.rounds
     tokens = round(made.manifest.round_tokens * rounds * fill_of(made.manifest.data))
     length = f"{format_count(tokens)} tokens" if tokens else several(rounds, "round")

@@ -85,9 +85,12 @@ class RunSettings:
         values = {key: arguments[name] for name, key in FLAGS.items() if arguments.get(name) not in (None, [], ())}
         if values.get("model.from_scratch") is False:  # This flag has no negative form, so it was not given.
             del values["model.from_scratch"]
-        has_link = values.get(admission.KEY) == admission.LINK
-        if has_link:
+        words = list(words or ())
+        as_word = f"{admission.KEY}={admission.LINK}"
+        has_link = values.get(admission.KEY) == admission.LINK or as_word in words
+        if values.get(admission.KEY) == admission.LINK:
             values[admission.KEY] = "ticket"
+        words = [f"{admission.KEY}=ticket" if word == as_word else word for word in words]
         for key, value in values.items():
             if key in _PATHS:
                 values[key] = as_list(value)
@@ -96,7 +99,7 @@ class RunSettings:
         if "data.path" in values:
             values["data.path"], weights = split_weights(values["data.path"])
             values |= {"data.weights": weights} if weights else {}
-        assigned = read_settings(words or (), values)
+        assigned = read_settings(words, values)
         if EVERY in values:
             values[EVERY] = read_value(EVERY, str(values[EVERY]), values | assigned, FLAG_OF[EVERY])
         for key, value in assigned.items():

@@ -25,6 +25,7 @@ from atoll.protocol.rules.field_marks import NewRuns, marked
 from atoll.protocol.rules.manifest import AUTO, Manifest
 from atoll.protocol.rules.manifest_sections import SECONDS
 
+from . import admission
 from .manifest_defaults import DERIVED, PINNED
 from .model_pins import MODEL_PINS
 from .spellings import as_choice
@@ -141,6 +142,8 @@ def choices_of(key: str) -> list[str]:
 def default_of(key: str) -> str:
     """Return the default of a field in a new manifest as text, which is empty if there is none."""
     table, _, name = key.rpartition(".")
+    if key == admission.KEY:
+        return admission.LINK
     if key in _FOLLOWING or (table == "model" and name in PRESETS[DEFAULT_PRESET]):
         return "derived from the other settings"
     value = NEW_RUN.get(key, Manifest.SUGGESTED.get(table, {}).get(name, manifest_fields()[key].default))

@@ -19,7 +19,7 @@ from atoll.protocol.sync.locations import located_tables, with_aliases
 from atoll.protocol.watch.link_files import PreparedLink
 from atoll.protocol.wire.identity import load_or_create_identity
 
-from .admission import asks_for_link, with_tickets
+from .admission import asks_for_link, check_chosen, with_tickets
 from .fine_tuning import most_nodes
 from .manifest_draft import ROUNDS, anew, complete, data_here, naming, unusual, verify
 from .manifest_edit import filled_fields, with_values, write_manifest
@@ -48,6 +48,8 @@ def sign_draft(file: Path, key: Path, amend: Callable[[Manifest], Manifest] = la
         text = read_manifest_file(file)
         written = located_tables(read_toml(text), files_beside(file))
         raw = with_tickets(written)
+        if not raw.get("signature"):
+            check_chosen(file, text)
         folders = _data_paths(raw)
         for folder in folders:
             check_apart(folder, file)
@@ -80,7 +82,7 @@ def sign_draft(file: Path, key: Path, amend: Callable[[Manifest], Manifest] = la
     with looking_in(files_beside(file)):
         served = publish(list(tables.model.pins().values()), files_beside(file))
     pinning.publish(tables.data, files_beside(file))
-    write_manifest(file, with_values(text.decode(), signed))
+    write_manifest(file, with_values(text.decode(), signed), signed)
     filled = filled_fields(raw, signed.replace(data=unsigned.data, model=unsigned.model))
     notes = Notes([f"filled in {', '.join(filled)}"] if filled else [])
     notes.add(model_notes(signed, tables, most_nodes(signed, surveys[-1] if surveys else None)))

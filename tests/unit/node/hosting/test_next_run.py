@@ -171,9 +171,11 @@ def test_mistakes_are_refused_before_anything_is_written(host, runs, words, stat
     assert (done.code, error in done.errors[0], Path("two").exists()) == (2, True, False)
 
 
-def test_it_needs_a_stopped_server_and_the_key(host, runs):
+def test_it_needs_a_stopped_server_the_key_and_a_word_on_who_may_join(host, runs):
     with StateFolder(Path("server")):
         assert "stop it" in host("--after", "server", "--manifest", "b", state="two").errors[0]
+    assert host("--after", "server", "--manifest", "closed", state="two").code == 0
+    assert "had --admit ticket" in host("--after", "two", "--preset", "demo", state="three").errors[0]
     Path("owner.key").unlink()
     assert "give it with --key" in host("--after", "server", "--manifest", "b", state="three").errors[0]
 

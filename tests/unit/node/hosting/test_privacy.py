@@ -136,13 +136,38 @@ def test_with_personal_tickets_the_link_admits_nobody(host, make):
     assert LINK.findall(said) == [Path("server/link").read_text().strip()]
 
 
-def test_a_server_with_an_identity_of_its_own_stays_closed(host):
+def test_a_server_with_an_identity_of_its_own_needs_the_key(host):
     create()
     Path("server").mkdir()
     Path("server/identity.key").touch(0o600)
     Path("server/identity.key").write_bytes(OWNER.marshal())
-    assert "only opens the page" in host("--manifest", "run.toml").out
+    assert "or give --key" in host("--manifest", "run.toml").errors[0]
     assert "Only those with the link can join" in host("--manifest", "run.toml", "--key", "owner.key").out
+
+
+def test_a_draft_that_was_open_by_default_is_signed_only_after_a_choice(host, capsys):
+    old = 'name = "reef"\ndata.source = "private"\n[access]\nadmit = "open"  # "open" admits any peer, "list" only\n'
+    Path("run.toml").write_text(old)
+    signing = ["manifest", "sign", "run.toml", "--key", "owner.key"]
+    assert run(signing) == 2
+    assert re.search('to "link" .*, or delete the comment', capsys.readouterr().err)
+    Path("run.toml").write_text(old.partition("#")[0])
+    assert run(signing) == 0
+    assert Manifest.load("run.toml").access.admit == "open"
+    draft("manifest new", "--admit", "open")
+
+
+def test_a_manifest_that_quotes_the_data_is_for_its_owner_alone(host):
+    turns = [("system", "The spare key lies under pot 3."), ("user", "Hi"), ("assistant", "Ahoy")]
+    row = json.dumps({"messages": [{"role": role, "content": text} for role, text in turns]})
+    Path("chats.jsonl").write_text(f"{row}\n" * 200)
+    Path("run.toml").touch()
+    Path("run.toml").chmod(0o644)
+    assert run(["manifest", "new", "--data", "chats.jsonl", "--set", "access.admit=link", "--force"]) == 0
+    assert run(["manifest", "sign", "run.toml", "--key", "owner.key"]) == 0
+    assert Manifest.load("run.toml").data["system_prompt"] == turns[0][1]
+    assert not Path("run.toml").stat().st_mode & 0o077
+    assert Path("run.files/server/link.ticket").exists()
 
 
 def test_a_run_that_cannot_be_private_is_refused_with_both_choices(capsys, host):
