@@ -149,7 +149,7 @@ def node(
 
     Examples:
 
-      atoll node 'http://run.example.org:8080/#key=…'
+      atoll node 'http://run.example.org:8080/#key=KEY'
 
       atoll node ADDRESS --device cuda --name reef --state /var/lib/atoll
 

@@ -35,7 +35,7 @@ def new(text, options):
         ("--no-group-scaling --codec lowrank --protocol 3", (3, True, False)),
         (
             "--no-robust --no-group-scaling --set access.steerable=false --set round.pace=slowest "
-            "--set round.helpers=false --set round.nodes=0 --set data.sampling=1",
+            "--set round.helpers=false --set round.nodes=0 --set data.sampling=1 --admit open",
             (1, False, False),
         ),
         ("--protocol 1 --admit open", (1, False, False)),

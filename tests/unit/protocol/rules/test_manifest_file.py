@@ -1,6 +1,7 @@
 """Manifest files as editors and shells save them, and as the first release wrote them."""
 
 import codecs
+import re
 from pathlib import Path
 
 import pytest
@@ -60,6 +61,7 @@ def test_a_released_draft_is_signed_as_plain_utf8(tmp_path, encoding):
         (tmp_path / f"texts/{i}.txt").write_text(f"text {i}: " + "the quick brown fox " * 40)
     text = RELEASED_DRAFT.read_text("utf-8") + "# café\n"
     text = text.replace('source = "stdlib"', f'source = "text"\npath = "{tmp_path / "texts"}"')
+    text = re.sub(r'(admit = "open").*', r"\1", text)  # Its author chooses an open run.
     path = tmp_path / "run.toml"
     path.write_bytes(saved_on_windows(text, encoding) if encoding else text.encode())
     assert run(["manifest", "show", str(path)]) == 0
