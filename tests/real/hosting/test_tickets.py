@@ -75,7 +75,7 @@ def test_volunteers_join_by_invitation_and_leave_when_it_is_revoked(tmp_path):
         refused(start("late", "node", second, *lies_at(manifest)), "is used up")
         stranger = atoll(here, "status", address)
         assert (stranger.returncode, stranger.stdout) == (4, "")
-        assert "admits only peers with a ticket" in stranger.stderr
+        assert "this run is private; ask its organiser for the link" in stranger.stderr
 
         revoked = succeed("ticket", "revoke", address, a.peer[-6:], "--key", owner)
         assert (revoked["state"], revoked["peers"], revoked["stored_by"]) == ("revoked", [a.peer], 1)
