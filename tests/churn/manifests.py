@@ -70,7 +70,7 @@ def host_options(args, settings) -> dict[str, Any]:
         "up": f"{bits}bit",
         "down": f"{DOWNLINK * bits}bit",
         "relay_rate": f"{RELAY * bits}bit",
-        "admit": "ticket" if args.tickets else None,
+        "admit": "ticket" if args.tickets else "open",
         "settings": (*words, *args.set),
     }
 

@@ -179,7 +179,8 @@ def world_of(scenario: Scenario, rounds: int, settings: tuple[str, ...] = ()) ->
 def _plan(options: tuple[tuple[str, Any], ...], planned: tuple[Card, ...], settings: tuple[str, ...]) -> Plan:
     kinds = [replace(card, is_open=False) for card in planned]  # An organiser does not count on open ports.
     machines = [_machine(card, kinds.count(card)) for card in dict.fromkeys(kinds)]
-    return plan_for_host(PlanOptions.read(dict(options) | {"machines": machines, "settings": list(settings)}))
+    given = dict(options) | {"machines": machines, "settings": list(settings), "admit": "open"}
+    return plan_for_host(PlanOptions.read(given))
 
 
 def _machine(card: Card, count: int) -> Machine:

@@ -320,6 +320,9 @@ class SteeredRun:
         log = log or self.log
 
         async def send(transport):
+            if self.has_tickets:  # A private run tells strangers nothing of its phases.
+                admission = self.root.admission_of("owner", transport, FastSigner(transport.peer_id), [BOOTSTRAP])
+                await admission.join("guest", self.root.issue(uses=0), 60.0)
             peers = [self.hosts[name].peer_id for name in names]
             while not await fetch_phases(transport, log, peers, 2.0):
                 await asyncio.sleep(1.0)

@@ -141,7 +141,7 @@ class LearningRun(SteeredRun):
         super().__init__(manifest)
         self.features = features
         if "own module" not in features:
-            self.data = DataConfig.from_table(manifest.data)
+            self.data = DataConfig.from_table(manifest.data).located()
             self.samples = open_samples(self.data, spec_in(manifest))
 
     async def _follow(self, name, transport):

@@ -55,7 +55,7 @@ def _planned(preset, nodes, days, hours, start):
     """Return the plan's manifest, and the tokens per second of one of its nodes."""
     options = {"preset": preset, "nodes": nodes, "days": days, "expected_hours": hours, "data": ["private"]}
     with patch.object(dates, "time", SimpleNamespace(time=lambda: start)):
-        plan = plan_for_host(PlanOptions.read(options))
+        plan = plan_for_host(PlanOptions.read(options | {"admit": "open"}))
     found = plan.found
     speed = found.settings.batch * found.job.shape.context / found.needs[0].step_seconds
     return make_draft(plan.draft_options()).manifest.replace(state={"theta0": "00" * 32}), speed

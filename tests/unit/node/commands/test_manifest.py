@@ -252,7 +252,7 @@ def test_an_edited_draft_is_what_new_would_have_made(
     for comment in ("", "# mine\n"):
         Path("reef.toml").write_text(text + comment)
         guards = {"nodes": 2, "robust": True, "allowance": 1, "minority": True, "strict": True}
-        unsigned = new_manifest("reef", **options, access={"steerable": True}, round=guards)
+        unsigned = new_manifest("reef", **options, access={"steerable": True, "admit": "ticket"}, round=guards)
         rules = {"check": True, "pace": "majority", "helpers": True}
         unsigned = unsigned.replace(round=rules, outer={"group_scaling": True}, audit={"remove": True})
         assert read_draft("reef.toml") == unsigned

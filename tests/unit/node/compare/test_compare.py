@@ -918,7 +918,7 @@ def test_what_simulates_peers_is_part_of_the_key() -> None:
     found = unhashed("atoll.node.compare.simulate", SOURCES)
     found = {path for path in found if path.partition("/")[0] not in ("base", "wire", "organiser", "drafts")}
     found -= {"membership/bandwidth.py", "monitor/command_warnings.py", "peers/http_proxy.py", "peers/names.py"}
-    found -= {"sync/file_list.py", "sync/files.py", "sync/locations.py"}
+    found -= {"sync/file_list.py", "sync/files.py", "sync/locations.py", "watch/about.py", "watch/link_files.py"}
     assert found <= {"compare/scenario.py", "compare/link.py"}
 
 

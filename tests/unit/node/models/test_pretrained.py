@@ -103,7 +103,8 @@ def test_a_transformers_model_loads_with_its_tokenizer_and_as_a_state_dict(made,
     assert "| Samples |" in (made.out / "README.md").read_text()
     assert transformers.AutoTokenizer.from_pretrained(made.out)("the reef") == tokenizer("the reef")
     model.load_state_dict(load_file(made.out / "model.safetensors"))
-    assert not any(str(folder).encode() in path.read_bytes() for path in (tmp_path / "run.files").iterdir())
+    files = [path for path in (tmp_path / "run.files").rglob("*") if path.is_file()]
+    assert not any(str(folder).encode() in path.read_bytes() for path in files)
 
 
 def test_frozen_layers_that_the_run_does_not_share_come_from_the_base(made, llama):

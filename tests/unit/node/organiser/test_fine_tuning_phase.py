@@ -105,13 +105,13 @@ def test_conversations_get_the_step_the_rates_the_schedule_and_the_budget_of_fin
     assert (factors[0], max(factors), factors[-1]) == (0.01, pytest.approx(1, abs=0.1), 0)
 
 
-def test_the_preview_says_that_the_system_prompt_of_the_conversations_becomes_public():
+def test_the_preview_says_that_the_system_prompt_of_the_conversations_is_recorded():
     rows = [json.loads(line)["messages"] for line in Path("chats.jsonl").read_text().splitlines()]
     prompted = [json.dumps({"messages": [{"role": "system", "content": "Be brief."}, *row]}) for row in rows]
     Path("prompted.jsonl").write_text("\n".join(prompted))
     proposal = asyncio.run(steering_at(pretraining(), 40).set(Change.read(data=["prompted.jsonl"])))
     assert proposal.settings.data["system_prompt"] == "Be brief."
-    assert any('"Be brief." is stated in the public manifest' in line for line in proposal.warnings)
+    assert any('"Be brief." is stated in the manifest' in line for line in proposal.warnings)
 
 
 def test_what_the_organiser_gives_is_kept():

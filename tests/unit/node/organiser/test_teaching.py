@@ -84,7 +84,7 @@ def test_a_chat_model_on_documents_is_warned_of_once(said, words, warnings):
 @pytest.mark.slow
 def test_a_shared_system_prompt_reaches_the_export_and_the_chat(said, tmp_path, monkeypatch):
     manifest, text = signed(said, f"{CHAT} --data prompted.jsonl")
-    assert "is stated in the public manifest" in text
+    assert "is stated in the manifest" in text
     checkpoint = checkpoint_of(manifest)
     export_model(checkpoint, tmp_path / "out", merge=True)
     assert (tmp_path / "out/Modelfile").read_text().endswith(f'\nSYSTEM """{PROMPT}"""\n')
@@ -110,7 +110,7 @@ def test_no_system_prompt_is_recorded_unless_all_rows_share_it_and_the_run_allow
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", ["prompted.jsonl --admit ticket", "token.jsonl"])
+@pytest.mark.parametrize("options", ["prompted.jsonl --admit earned", "token.jsonl"])
 def test_the_manifest_does_not_quote_what_is_not_for_everybody(said, options):
     manifest, text = signed(said, f"{CHAT} --data {options}")
     assert "system_prompt" not in manifest.data
@@ -121,9 +121,9 @@ def test_the_manifest_does_not_quote_what_is_not_for_everybody(said, options):
 def test_a_change_of_the_data_keeps_what_the_owner_has_chosen_to_publish(said):
     left_out, _ = signed(said, f"{CHAT} --data chats --set data.system_prompt=")
     assert revise(left_out, {"data.path": ["prompted.jsonl"]}).data["system_prompt"] == ""
-    own, _ = signed(said, f"{CHAT} --data prompted.jsonl --admit ticket --set data.system_prompt=Ahoy")
+    own, _ = signed(said, f"{CHAT} --data prompted.jsonl --admit earned --set data.system_prompt=Ahoy")
     assert revise(own, {"data.path": ["quotes.jsonl"]}).data["system_prompt"] == "Ahoy"
-    own = own.replace(access={"admit": "open"})
+    own, _ = signed(said, f"{CHAT} --data prompted.jsonl --set data.system_prompt=Ahoy")
     assert revise(own, {"data.val_path": ["chats"]}).data["system_prompt"] == "Ahoy"
 
 
