@@ -33,7 +33,7 @@ from atoll.node.data.loader import open_samples
 from atoll.node.data.samples import Samples
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import ModelConfig
-from atoll.node.organiser.drafts.manifest_draft import Tables
+from atoll.node.organiser.drafts.given import Tables
 from atoll.node.organiser.drafts.new_draft import DraftOptions, make_draft
 from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.training.evaluate import Evaluator

@@ -61,7 +61,7 @@ def name_of(links: Sequence[float]) -> str:
 
 def settings(links: list[float], rtt: float, options: argparse.Namespace) -> Row:
     """What makes rows of one measurement; rtt in seconds."""
-    from atoll.protocol.rules.manifest import suggested_chunk
+    from atoll.protocol.rules.tables.defaults import suggested_chunk
 
     params = options.params or int(MILLIONS.get(min(links), 10) * 1e6)
     return {

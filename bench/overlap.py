@@ -43,8 +43,9 @@ import numpy as np
 
 from atoll.node.compare.statistics import interval
 from atoll.node.islands.process_island import TrainerProcess
-from atoll.node.islands.trainer.child import die_with_parent
-from atoll.protocol.averaging.island import Island, Progress, Run, Snapshot
+from atoll.protocol.averaging.island import Island, Progress, Run
+from atoll.protocol.averaging.snapshot import Snapshot
+from atoll.protocol.base.child_process import die_with_parent
 from atoll.protocol.base.errors import AtollError
 from atoll.protocol.codecs import CODECS
 from atoll.protocol.rules.manifest import Manifest
@@ -226,7 +227,8 @@ def run_of(options: Mapping[str, Any]) -> Manifest:
 
 async def _start_trainer(manifest: Manifest, options: dict[str, Any]) -> Watched:
     from atoll.node.islands.encoding.device_encoder import coding_of
-    from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+    from atoll.node.models.config import InnerConfig, ModelConfig
+    from atoll.node.models.data_config import DataConfig
 
     coding, why = coding_of(manifest, options["encode"], options["device"])
     if why:
@@ -500,7 +502,7 @@ def main() -> int:
     )
     parser.add_argument("--json", type=rows_file, help="append the result rows to this JSON file")
     options = parser.parse_args()
-    from atoll.node.training.learner import choose_device  # torch, which --help does without
+    from atoll.node.training.device import choose_device
 
     try:
         run_of(vars(options))

@@ -30,11 +30,12 @@ from tests.simulated import swarm as simulated
 from tests.simulated.island import SimulatedIsland
 
 from atoll.node.models.catalog import spec_of
-from atoll.node.organiser.drafts.manifest_draft import Tables, new_manifest
+from atoll.node.organiser.drafts.given import Tables
+from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.swarm.processes import Family, Interrupts
 from atoll.node.training.evaluate import Evaluator
 from atoll.node.training.learner import Learner
-from atoll.protocol.rules.commits import contributed
+from atoll.protocol.rules.counting.contributions import contributed
 from atoll.protocol.wire.identity import load_or_create_identity
 
 from .merging import BATCH, INNER_STEPS, MODEL

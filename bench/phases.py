@@ -21,7 +21,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from atoll.node.models.config import DataConfig, InnerConfig
+from atoll.node.models.config import InnerConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.organiser.exports.saved_weights import read_weights
 from atoll.node.training.evaluate import Evaluator

@@ -23,8 +23,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from atoll.node.organiser.drafts import scaling
+from atoll.node.planning.job import Job, Settings
 from atoll.node.planning.machines import GPUS, Machine
-from atoll.node.planning.prediction import Job, Settings, predict
+from atoll.node.planning.prediction import predict
 from atoll.node.sizing.shape import ModelShape
 
 from . import utilisation

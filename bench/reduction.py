@@ -374,7 +374,7 @@ class Hivemind:
 
 def settings(peers: int, params: int, codec: str, options: argparse.Namespace) -> Row:
     """What makes rows of one cell of the grid."""
-    from atoll.protocol.rules.manifest import suggested_chunk
+    from atoll.protocol.rules.tables.defaults import suggested_chunk
 
     chunk = options.chunk or suggested_chunk(params)
     cell = {"peers": peers, "params": params, "codec": codec, "chunk": chunk}

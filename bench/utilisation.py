@@ -317,7 +317,7 @@ def _row(swarm: Swarm, began: float, ended: float) -> Row:
 def _scores(manifest: Any, swarm: Swarm, began: float, ended: float) -> tuple[int, Row]:
     """Outer steps of the last checkpoint in time; its loss, and the curve: seconds, tokens, loss on a sample."""
     from atoll.node.models.catalog import spec_of
-    from atoll.node.organiser.drafts.manifest_draft import Tables
+    from atoll.node.organiser.drafts.given import Tables
     from atoll.node.training.evaluate import Evaluator
 
     tables = Tables.of(manifest.model_dump())

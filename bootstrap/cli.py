@@ -139,7 +139,8 @@ def bootstrap(
     from atoll.monitoring.alerts.receivers import read_urls
     from atoll.protocol.wire.address import announce_addresses, listen_addresses, read_address
 
-    from .entry import BootstrapOptions, load_run, run_bootstrap
+    from .entry import run_bootstrap
+    from .options import BootstrapOptions, load_run
 
     if data and not share_data:
         raise UsageError(
@@ -179,6 +180,3 @@ def bootstrap(
 def register(app: typer.Typer) -> None:
     """Add the ``bootstrap`` command to the application."""
     app.command(short_help="Serve a run's manifest, and print its address.", rich_help_panel="More commands")(bootstrap)
-
-
-__all__ = ["register"]

@@ -34,9 +34,7 @@ from atoll.protocol.wire.transport import Transport
 from .archive import archive_events, check_archive
 from .duties import DUTIES
 from .duties.traffic import with_helper_share
-from .options import BootstrapOptions as BootstrapOptions
-from .options import check_options
-from .options import load_run as load_run
+from .options import BootstrapOptions, check_options
 from .own_address import OwnAddress, run_address
 from .ports import keep_ports, same_ports, wait_for_ports, were_there
 from .run_archive import running

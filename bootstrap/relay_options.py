@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from atoll.options import MaxDownloadOption, MaxUploadOption, network_option  # noqa: F401 - re-exported
+from atoll.options import network_option
 from atoll.protocol.libp2p.streams.rate_options import RELAY_RATE
 
 RelayOption = Annotated[bool, network_option("--relay", "Relay between members that are both behind NAT.")]

@@ -31,8 +31,6 @@ from .data_watch import DataWatch
 from .options import BootstrapOptions
 from .own_address import ADDRESS_FILE
 
-__all__ = ["REPORT_EVERY", "PhaseFiles", "SharedRange", "missing_files", "shared_data", "unshared_data"]
-
 REPORT_EVERY = 5.0
 """Seconds between two lines of progress."""
 FILES_FOLDER = "files"

@@ -25,8 +25,6 @@ from .compute.advice import Advice
 from .compute.server_traffic import MonthUse
 from .compute.use import ComputeUse, compute_use
 from .compute.window import RecentCommits
-from .curves import DIVERGED_FACTOR as DIVERGED_FACTOR
-from .curves import DIVERGED_NATS as DIVERGED_NATS
 from .curves import LOSSES, METRIC
 from .history import Contributor, History
 from .results.answers import Answers
@@ -36,7 +34,6 @@ from .suspects import NO_EVIDENCE, Suspect, suspects
 from .updates import AnnouncementRow, CommitRow, Expiry, PeerRow, PhaseRow, RelayRow, RunInfo, Update
 from .view.judgements import is_over, is_training
 from .view.model import LIVE, AbortedRound, CommittedRound, Leader, Loss, MonitorView, Pace
-from .view.page import ROLES as ROLES
 from .view.page import leaders_json, run_json
 from .view.vote import Vote
 

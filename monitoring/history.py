@@ -11,7 +11,6 @@ import msgspec
 
 from atoll.protocol.rules.offenders import COMMITS, Riding, Standing, free_riders, standings
 
-from .curves import CURVE_POINTS as CURVE_POINTS
 from .curves import LOSSES, SCHEMA, Curves
 from .updates import CommitRow, FailureRow, PhaseRow, contributors_in
 

@@ -18,7 +18,7 @@ from atoll.protocol.averaging.proofs import find_lie
 from atoll.protocol.codecs import MAX_MAGNITUDE
 from atoll.protocol.diloco.radial import LEAST
 from atoll.protocol.rules.averaged_chunk import pack
-from atoll.protocol.rules.commits import bitmap
+from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import GENESIS, Member, Partition, Roster

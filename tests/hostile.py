@@ -24,16 +24,16 @@ import pytest
 from blake3 import blake3
 
 from atoll.protocol.averaging.all_reduce import PROTOCOL, Hello, Progress, Sent, Welcome
-from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.averaging.roster_builder import Calling, make_roster
 from atoll.protocol.averaging.round import Round
+from atoll.protocol.averaging.snapshot import Snapshot
 from atoll.protocol.base.errors import TransportError
 from atoll.protocol.codecs import averages_codec
 from atoll.protocol.diloco.lowrank import Factors, LowRankLayout
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.libp2p.streams.frames import FrameStream
 from atoll.protocol.rules.averaged_chunk import pack
-from atoll.protocol.rules.commits import bitmap, members_in
+from atoll.protocol.rules.counting.contributions import bitmap, members_in
 from atoll.protocol.sim.links import HEADER, ByteRun
 from atoll.protocol.sim.stream import SimStream
 from atoll.protocol.wire.control_messages import Invite

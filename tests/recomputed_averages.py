@@ -22,7 +22,7 @@ from atoll.protocol.base.errors import NonFinite, PeerMisbehaved
 from atoll.protocol.codecs import MAX_MAGNITUDE, averages_codec, get_codec
 from atoll.protocol.rules.attestation import detach
 from atoll.protocol.rules.averaged_chunk import ATTESTED, hash_chunk, pack, unpack
-from atoll.protocol.rules.commits import members_in
+from atoll.protocol.rules.counting.contributions import members_in
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Commit, decode, hash_of
 

@@ -10,7 +10,7 @@ import statistics
 from collections.abc import Iterable, Sequence
 
 from atoll.node.monitor.events import Event
-from atoll.protocol.rules.manifest import RoundSection
+from atoll.protocol.rules.tables.round_section import RoundSection
 
 BUSY = 5.0
 """Seconds on top of what is promised: the processes of all peers, and of other work, share a few cores, so one that has

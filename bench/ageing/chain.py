@@ -16,7 +16,8 @@ from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.rules.attestation import Attestation, average_bytes
 from atoll.protocol.rules.averaged_chunk import ATTESTED, hash_chunk, pack
-from atoll.protocol.rules.commits import bitmap, make_body, votes_needed
+from atoll.protocol.rules.commits import make_body, votes_needed
+from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.rules.load_balancing import split_parts
 from atoll.protocol.rules.manifest import Manifest

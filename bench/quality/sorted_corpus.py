@@ -37,7 +37,8 @@ from atoll.node.data.mixing.traffic import affordable_mix_mb
 from atoll.node.data.samples import ArraySamples
 from atoll.node.data.schedule import Schedule
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+from atoll.node.models.config import InnerConfig, ModelConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.organiser.drafts.new_draft import DraftOptions, make_draft
 from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.training.evaluate import Evaluator

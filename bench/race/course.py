@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from atoll.node.models.config import DataConfig, ModelConfig
+from atoll.node.models.config import ModelConfig
+from atoll.node.models.data_config import DataConfig
 
 from ..volunteers.shaped_run import BATCH, CONTEXT, DOWNLINK, STEP_SECONDS, Volunteer
 

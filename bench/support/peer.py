@@ -78,7 +78,8 @@ class BenchPeer:
         from atoll.protocol.membership.bandwidth import Rates
         from atoll.protocol.membership.bandwidth_probe import Prober
         from atoll.protocol.membership.messenger import Messenger, message_limit
-        from atoll.protocol.rules.manifest import Manifest, suggested_chunk
+        from atoll.protocol.rules.manifest import Manifest
+        from atoll.protocol.rules.tables.defaults import suggested_chunk
         from atoll.protocol.storage.store import Store
         from atoll.protocol.sync.server import StateServer
         from atoll.protocol.wire.identity import load_or_create_identity

@@ -18,7 +18,8 @@ import numpy as np
 
 from atoll.node.compare.statistics import paired
 from atoll.node.data.units import Units
-from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+from atoll.node.models.config import InnerConfig, ModelConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.organiser.drafts.new_draft import DraftOptions, make_draft
 from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.training.evaluate import Evaluator

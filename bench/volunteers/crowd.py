@@ -20,7 +20,8 @@ from tests.simulated.island import SimulatedIsland
 from tests.simulated.swarm import Swarm
 
 from atoll.node.models.catalog import spec_of
-from atoll.node.organiser.drafts.manifest_draft import Tables, initial_digest
+from atoll.node.organiser.drafts.given import Tables
+from atoll.node.organiser.drafts.manifest_defaults import initial_digest
 from atoll.node.organiser.drafts.new_draft import DraftOptions, make_draft
 from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.organiser.drafts.scaling import default_quorum

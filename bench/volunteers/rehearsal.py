@@ -29,7 +29,7 @@ from tests.real.harness import Place, Process, TooLate, disagreements, place
 from tests.real.namespaces import Internet
 
 from atoll.node.models.catalog import spec_of
-from atoll.node.organiser.drafts.manifest_draft import Tables
+from atoll.node.organiser.drafts.given import Tables
 from atoll.node.training.evaluate import Evaluator
 from atoll.node.training.learner import Learner
 from atoll.protocol.base.event_log import EVENT_FILE

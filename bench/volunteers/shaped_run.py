@@ -20,7 +20,7 @@ from tests.real.namespaces import Internet
 from tests.recomputed_averages import read_commit
 
 from atoll.protocol.base.event_log import EVENT_FILE
-from atoll.protocol.rules.commits import contributed
+from atoll.protocol.rules.counting.contributions import contributed
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.shares import merged_shares_of
 from atoll.protocol.wire.messages import Body, hash_of

@@ -20,7 +20,8 @@ from pathlib import Path
 
 from tests.real.harness import OWNER, Process, Swarm, TooLate, place, until
 
-from atoll.node.organiser.drafts.manifest_draft import Tables, initial_digest
+from atoll.node.organiser.drafts.given import Tables
+from atoll.node.organiser.drafts.manifest_defaults import initial_digest
 from atoll.node.organiser.drafts.new_draft import DraftOptions, make_draft
 from atoll.node.organiser.drafts.run_settings import RunSettings
 

@@ -15,7 +15,8 @@ from tests.simulated.support.terminal import Terminal
 from tests.simulated.swarm import Swarm
 
 from atoll.node.models.catalog import spec_of
-from atoll.node.organiser.drafts.manifest_draft import Tables, initial_digest
+from atoll.node.organiser.drafts.given import Tables
+from atoll.node.organiser.drafts.manifest_defaults import initial_digest
 from atoll.node.organiser.steering.proposal import Verdict
 from atoll.node.planning.live.commands import propose_tuning
 from atoll.node.planning.live.goal import Goal

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from atoll.protocol.rules.commits import contributed
 from atoll.protocol.rules.cost import Load, shares_of
+from atoll.protocol.rules.counting.contributions import contributed
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.shares import merged_shares_of
 from atoll.protocol.wire.messages import Body, Roster

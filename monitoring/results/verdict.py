@@ -12,7 +12,7 @@ import msgspec
 from ..curves import LOSSES, METRIC, Curves, Point
 from ..updates import Decay, PhaseRow, RunInfo
 from .drift import DRIFT, describe_drift
-from .epochs import MAX_EPOCHS as MAX_EPOCHS
+from .epochs import MAX_EPOCHS
 from .trend import expected_gain, loss_at
 
 NOTICEABLE = 0.01

@@ -23,7 +23,8 @@ from atoll.node.models.huggingface.pretrained import pin_settings
 from atoll.node.models.module import GAP, INVENTORY_FILE, Inventory
 from atoll.node.organiser.drafts.admission import asks_for_link, prepare_link, with_tickets
 from atoll.node.organiser.drafts.given import check_rules, spelled
-from atoll.node.organiser.drafts.manifest_draft import complete, verify
+from atoll.node.organiser.drafts.manifest_defaults import complete
+from atoll.node.organiser.drafts.manifest_verify import verify
 from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.organiser.drafts.settings import as_tables, as_values
 from atoll.protocol.base.disk import replace_file
@@ -31,7 +32,8 @@ from atoll.protocol.base.errors import ManifestError, NonFinite, StateError, Usa
 from atoll.protocol.codecs import DENSITIES, CodecName, has_density
 from atoll.protocol.codecs.sparse import NEW_DENSITY
 from atoll.protocol.diloco.robust import FEWEST
-from atoll.protocol.rules.manifest import Manifest, Scalar
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.tables.values import Scalar
 from atoll.protocol.rules.versions import COUNTING_PROTOCOL, lowest_version
 from atoll.protocol.sync.files import files_beside
 from atoll.protocol.wire.identity import load_or_create_identity

@@ -12,7 +12,7 @@ from torch import nn
 
 from atoll.node.models.module import SAMPLED, Inventory, Shapes
 from atoll.protocol.base.errors import ConfigError, UsageError
-from atoll.protocol.rules.manifest import MAX_TENSORS
+from atoll.protocol.rules.tables.state_section import MAX_TENSORS
 
 Mark = Literal["trained", "averaged", "frozen", "local"]
 """What happens to a tensor, if that does not follow from its kind."""

@@ -10,8 +10,7 @@ import msgspec
 import torch
 import torch.distributed as dist
 
-from atoll.node.islands.trainer.channel import error_named
-from atoll.protocol.base.errors import AtollError
+from atoll.protocol.base.errors import AtollError, error_named
 
 T = TypeVar("T")
 

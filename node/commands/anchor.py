@@ -110,6 +110,3 @@ def delegate(
         err=True,
     )
     return 0
-
-
-__all__ = ["anchor", "delegate"]

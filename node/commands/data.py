@@ -13,14 +13,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from atoll.node.monitor.console import several
 from atoll.node.organiser.drafts.spellings import as_choice
-from atoll.node.organiser.drafts.summaries import summary as summary
 from atoll.node.organiser.drafts.summaries import totals
 from atoll.options import JsonOption, option
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.printable import printable, readable
-from atoll.protocol.base.units import human_bytes
+from atoll.protocol.base.units import human_bytes, several
 from atoll.protocol.sync.file_list import local_paths
 
 from .options.arguments import data_option, print_json

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from atoll.node.monitor.command_warnings import print_warning
-from atoll.node.monitor.console import describe
+from atoll.node.monitor.event_lines import describe
 from atoll.node.monitor.transfers import DOWNLOADS, Downloads
 from atoll.node.runtime.joining import names_run, read_address
 from atoll.options import JsonOption, option

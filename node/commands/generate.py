@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from atoll.node.monitor.command_warnings import print_warning
-from atoll.node.monitor.console import several
 from atoll.options import JsonOption, option
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.printable import printable, readable, repair_text
+from atoll.protocol.base.units import several
 
 from .conversation import Messages, converse
 from .data import ValDataOption, reporting
@@ -21,7 +21,7 @@ from .export import read_source
 from .options.arguments import DeviceOption, ReaderStateOption, TimeoutOption, data_option, print_json, warn_unused
 
 if TYPE_CHECKING:
-    from atoll.node.models.config import DataConfig
+    from atoll.node.models.data_config import DataConfig
     from atoll.node.models.export import Checkpoint
     from atoll.node.training.generate import Answerer
 
@@ -165,7 +165,7 @@ def _chat_model(found: Checkpoint, opening: Messages, device: str) -> Answerer:
 def _local_data(found: Checkpoint, paths: list[str] | None, val_paths: list[str] | None) -> DataConfig:
     """Return the run's data on this machine. Whatever is at a path counts only if it has the pinned hashes."""
     from atoll.node.data.pinning import absolute, join_paths
-    from atoll.node.models.config import DataConfig
+    from atoll.node.models.data_config import DataConfig
     from atoll.protocol.sync.file_list import local_paths
 
     if not found.provenance.data:

@@ -20,7 +20,7 @@ from .manifest_output import describe, print_notes, shell_word
 from .options.arguments import print_json
 
 if TYPE_CHECKING:
-    from atoll.node.organiser.drafts.manifest_draft import Tables
+    from atoll.node.organiser.drafts.given import Tables
     from atoll.protocol.rules.manifest import Manifest
 
 manifest_app = typer.Typer(
@@ -34,21 +34,6 @@ FileArgument = Annotated[Path, typer.Argument(metavar="FILE", help="The manifest
 
 
 manifest_app.command()(new)
-
-
-__all__ = [  # noqa: F822
-    "Average",
-    "By",
-    "Codec",
-    "FileArgument",
-    "Optimizer",
-    "Weights",
-    "check",
-    "manifest_app",
-    "new",
-    "show",
-    "sign",
-]
 
 
 def __getattr__(name: str) -> Any:
@@ -68,7 +53,7 @@ def show(
     """
     from atoll.node.organiser.drafts.manifest_draft import naming
     from atoll.node.organiser.drafts.manifest_preview import missing_inputs, preview
-    from atoll.protocol.rules.manifest import AUTO
+    from atoll.protocol.rules.manifest_file import AUTO
 
     with naming(file):
         raw = _read(file)
@@ -112,7 +97,7 @@ def sign(
 
       atoll manifest sign reef.toml --key ~/.config/atoll/owner.key
     """
-    from atoll.node.models.config import DataConfig
+    from atoll.node.models.data_config import DataConfig
     from atoll.node.organiser.drafts.admission import prepare_link
     from atoll.node.organiser.drafts.signing import sign_draft
     from atoll.protocol.sync.files import files_beside
@@ -140,7 +125,7 @@ def check(file: FileArgument) -> int:
     """
     from atoll.node.models.files import looking_in
     from atoll.node.organiser.drafts.lost_files import lost_file_notes
-    from atoll.node.organiser.drafts.manifest_draft import data_here, verify
+    from atoll.node.organiser.drafts.manifest_verify import data_here, verify
     from atoll.node.organiser.drafts.signing import has_digest
     from atoll.node.organiser.drafts.unused_settings import unused_settings, warn
     from atoll.protocol.sync.files import files_beside
@@ -182,7 +167,7 @@ def check(file: FileArgument) -> int:
 def _read(file: Path) -> dict[str, Any]:
     from atoll.node.organiser.drafts.admission import with_tickets
     from atoll.node.organiser.drafts.manifest_draft import naming
-    from atoll.protocol.rules.manifest import read_manifest_file, read_toml
+    from atoll.protocol.rules.manifest_file import read_manifest_file, read_toml
     from atoll.protocol.sync.files import files_beside
     from atoll.protocol.sync.locations import located_tables
 
@@ -192,7 +177,7 @@ def _read(file: Path) -> dict[str, Any]:
 
 def _load(file: Path, *, digest: bool = True) -> Manifest:
     from atoll.node.organiser.drafts.manifest_draft import read_draft
-    from atoll.protocol.rules.manifest import SIGNING
+    from atoll.protocol.rules.manifest_checks import SIGNING
 
     try:
         return read_draft(file, digest=digest)
@@ -209,7 +194,9 @@ def _load(file: Path, *, digest: bool = True) -> Manifest:
 
 def _check_completed(file: Path) -> None:
     """Raise the error that signing would report after adding the missing tensor shapes, if there is one."""
-    from atoll.node.organiser.drafts.manifest_draft import complete, naming, verify
+    from atoll.node.organiser.drafts.manifest_defaults import complete
+    from atoll.node.organiser.drafts.manifest_draft import naming
+    from atoll.node.organiser.drafts.manifest_verify import verify
     from atoll.protocol.rules.manifest import Manifest
 
     with naming(file), contextlib.suppress(DataError):  # the data need not be on this machine

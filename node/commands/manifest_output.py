@@ -16,7 +16,7 @@ from atoll.options import option
 from atoll.protocol.base.printable import printable
 
 if TYPE_CHECKING:
-    from atoll.node.organiser.drafts.manifest_draft import Tables
+    from atoll.node.organiser.drafts.given import Tables
     from atoll.node.organiser.drafts.new_draft import Draft
     from atoll.protocol.rules.manifest import Manifest
 

@@ -47,8 +47,8 @@ def resume(address: OptionalAddressArgument = None, state: StateOption = None, j
 
 
 def _switch(address: str | None, state: Path | None, json: bool, *, is_paused: bool) -> int:
-    from atoll.node.monitor.events import EVENT_FILE
     from atoll.node.monitor.local_nodes import local_nodes
+    from atoll.protocol.base.event_log import EVENT_FILE
     from atoll.protocol.base.state_folder import state_home
 
     if state is None and address:
@@ -95,7 +95,8 @@ def _report_paused(folders: list[Path], json: bool) -> int:
 
 def _pause_state(folder: Path) -> str:
     """Return how far a node that was told to pause has come."""
-    from atoll.node.monitor.events import EVENT_FILE, last_event
+    from atoll.node.monitor.events import last_event
+    from atoll.protocol.base.event_log import EVENT_FILE
     from atoll.protocol.base.file_lock import is_locked
     from atoll.protocol.base.state_folder import LOCK_FILE
 
@@ -133,7 +134,8 @@ def _report_resumed(folders: list[Path], json: bool) -> int:
 
 def _obstacle(folder: Path) -> tuple[str, str]:
     """Return the state of a node that its owner does not pause, and the reason if it still rests."""
-    from atoll.node.monitor.events import EVENT_FILE, last_event
+    from atoll.node.monitor.events import last_event
+    from atoll.protocol.base.event_log import EVENT_FILE
     from atoll.protocol.base.file_lock import is_locked
     from atoll.protocol.base.state_folder import LOCK_FILE
 

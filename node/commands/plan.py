@@ -13,7 +13,6 @@ from atoll.monitoring.attendance.hours import read_hours
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.organiser.drafts.summaries import Notes
 from atoll.node.planning import DEFAULT_NODES, DOWNTIME, HOME_TRAFFIC, RTT
-from atoll.node.planning import MAX_TICKET_GROUP as MAX_TICKET_GROUP
 from atoll.options import JsonOption, option
 from atoll.protocol.base.errors import AddressError, ResourceError, UsageError
 

@@ -277,7 +277,8 @@ def auto_tune(
     """
     if off and (until or server):
         raise UsageError("--off withdraws the permission; leave out --until and --server")
-    from atoll.node.organiser.steering.permission import propose_permission, propose_withdrawal
+    from atoll.node.organiser.steering.permission import propose_permission
+    from atoll.node.organiser.steering.withdrawal import propose_withdrawal
     from atoll.node.planning.dates import Deadline
 
     options = _SteerOptions(address, key, yes=yes, dry_run=dry_run, json=json, timeout=timeout, wait=wait)

@@ -161,7 +161,7 @@ def list_tickets(
 
 
 def _table(rows: list[Row]) -> str:
-    from atoll.node.monitor.console import short
+    from atoll.node.monitor.event_lines import short
     from atoll.protocol.wire.ticket import format_time
 
     lines = [("ticket", "state", "used", "speed", "expires", "label", "peers")]

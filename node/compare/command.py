@@ -16,7 +16,6 @@ from rich.console import Console
 from atoll.node.data.apart import check_apart
 from atoll.node.models.config import InnerConfig
 from atoll.node.monitor.command_warnings import with_warnings
-from atoll.node.monitor.console import several
 from atoll.node.monitor.terminal import LastingConsole
 from atoll.node.organiser.drafts.unused_settings import unused_settings, warn
 from atoll.node.swarm.launch import text_of
@@ -25,6 +24,7 @@ from atoll.protocol.base.errors import ConfigError, StateLocked, UsageError
 from atoll.protocol.base.file_lock import FileLock, LockHeld
 from atoll.protocol.base.filesystem import set_aside
 from atoll.protocol.base.host_limits import cores
+from atoll.protocol.base.units import several
 
 from . import report as reports
 from .analysis import Terms, survey

@@ -9,7 +9,8 @@ from collections.abc import Sequence
 
 from atoll.protocol.diloco.robust import counted_within
 from atoll.protocol.rules.counting.work import OPEN_SPEED
-from atoll.protocol.rules.manifest import Manifest, RoundSection
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.tables.round_section import RoundSection
 
 from .scenario import Scenario
 

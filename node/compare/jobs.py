@@ -15,7 +15,8 @@ from blake3 import blake3
 
 from atoll.node.models.config import InnerConfig, read_model_table
 from atoll.protocol.base.errors import UsageError
-from atoll.protocol.rules.manifest import LATER, OPTIONAL, Manifest
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.tables.canonical_form import LATER, OPTIONAL
 from atoll.protocol.rules.versions import FEATURES
 
 from .division import seated

@@ -10,7 +10,7 @@ from typing import Any, cast
 from atoll.protocol.averaging.reducer import Reducer
 from atoll.protocol.averaging.replica import Replica
 from atoll.protocol.rules.averaged_chunk import clipping_of, hash_chunk, unpack
-from atoll.protocol.rules.commits import bitmap
+from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.rules.group_share import groups_of
 from atoll.protocol.wire.messages import NO_DIGEST, Body, ChunkEntry, Limit, Member, Partition, Roster, extended
 from atoll.protocol.wire.transport import Transport

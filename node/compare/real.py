@@ -187,7 +187,7 @@ def _check(nodes: _Nodes, outer_steps: int) -> None:
 
 
 def _result(nodes: _Nodes, manifest: Manifest) -> dict[str, Any]:
-    from atoll.node.organiser.drafts.manifest_draft import Tables
+    from atoll.node.organiser.drafts.given import Tables
     from atoll.node.training.evaluate import Evaluator
 
     ledger, tables = nodes.ledger, Tables.of(manifest.model_dump())

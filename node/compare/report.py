@@ -9,9 +9,8 @@ from typing import Any
 
 from rich.table import Table
 
-from atoll.node.monitor.console import human_bytes
-from atoll.node.swarm.table import human_count, human_time
 from atoll.protocol.base.disk import replace_file
+from atoll.protocol.base.units import human_bytes, human_count, human_time
 
 from .analysis import Line, curve, step_seconds
 from .link import Link

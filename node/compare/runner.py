@@ -15,12 +15,12 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
-from atoll.node.monitor.console import several
 from atoll.node.swarm.launch import relayed
 from atoll.node.swarm.processes import Child, Family, Interrupts, child_environment
-from atoll.node.swarm.table import exit_text, human_time
+from atoll.node.swarm.table import exit_text
 from atoll.protocol.base.errors import StateError
 from atoll.protocol.base.private_files import make_private_folder
+from atoll.protocol.base.units import human_time, several
 
 from .jobs import Job
 from .results import Results, code_version, writing

@@ -12,7 +12,7 @@ from typing import Generic, TypeVar
 
 import numpy as np
 
-from atoll.node.organiser.drafts.manifest_draft import Tables
+from atoll.node.organiser.drafts.given import Tables
 from atoll.protocol.codecs import averages_codec, get_codec
 from atoll.protocol.codecs.base import Codec
 from atoll.protocol.diloco.layout import ChunkLayout, FragmentedLayout

@@ -32,7 +32,7 @@ from atoll.protocol.diloco.overlap import move
 from atoll.protocol.diloco.radial import split
 from atoll.protocol.diloco.staleness import shorten
 from atoll.protocol.rules.averaged_chunk import check_all, pack
-from atoll.protocol.rules.commits import bitmap
+from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import NO_DIGEST, Body, Member, with_scales
 
@@ -42,12 +42,6 @@ from .local_round import average, commit_body, roster
 from .lowrank import LowRank
 from .scenario import Scenario
 from .scheduler import Counters, Entry, Round, Scheduler
-from .scheduler import Traffic as Traffic
-from .scheduler import feedback as feedback
-from .ticks import groups as groups
-from .ticks import pause_ticks as pause_ticks
-from .ticks import round_ticks as round_ticks
-from .ticks import run_ticks as run_ticks
 from .timetable import rounds_made
 
 Floats = NDArray[np.float32]

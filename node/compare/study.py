@@ -34,25 +34,15 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from atoll.node.models.config import DataConfig
-from atoll.node.organiser.drafts.spellings import as_count, as_percent
+from atoll.node.models.data_config import DataConfig
+from atoll.node.organiser.drafts.spellings import as_percent
 from atoll.protocol.base.errors import ConfigError, why_unreadable
+from atoll.protocol.base.units import as_count
 from atoll.protocol.rules.manifest import Manifest
 
-from .jobs import AA_SEED as AA_SEED
-from .jobs import BASELINE as BASELINE
-from .jobs import SWEEP_SEED as SWEEP_SEED
-from .jobs import WITHOUT_EFFECT as WITHOUT_EFFECT
-from .jobs import Job as Job
-from .jobs import aa_row as aa_row
-from .jobs import baseline_row as baseline_row
-from .jobs import job as job
 from .link import Link
 from .lowrank import largest_rank
-from .rows import Measure as Measure
-from .rows import Row as Row
-from .rows import Study as Study
-from .rows import changed as changed
+from .rows import Measure, Row, Study, changed
 from .scenario import Scenario
 from .scheduler import feedback
 from .supported import check_supported, read_manifest

@@ -9,7 +9,8 @@ from typing import Any
 from atoll.node.organiser.drafts.manifest_draft import naming, read_template
 from atoll.node.organiser.drafts.spellings import normalised
 from atoll.protocol.base.errors import ManifestError
-from atoll.protocol.rules.manifest import Manifest, read_manifest_file, read_toml
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.manifest_file import read_manifest_file, read_toml
 
 UNSUPPORTED_MODEL_KEYS = ("source", "tokenizer", "lora_rank", "init_from", "initial_hash", "tokenizer_hash")
 """Keys of ``[model]`` that select a pretrained model, a tokenizer, LoRA or initial weights from a file."""

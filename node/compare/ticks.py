@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from atoll.protocol.rules.manifest import RoundSection
+from atoll.protocol.rules.tables.round_section import RoundSection
 
 from .division import allowed_tokens, seated, steps_per_tick
 from .scenario import Scenario

@@ -29,7 +29,7 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from atoll.node.models.config import DataConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.sync.file_list import locate_text, parse_text_list, portable_name
 

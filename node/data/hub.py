@@ -14,8 +14,8 @@ from atoll.node.hub.access import REPOSITORY, REVISION, download_checked, hub_er
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError, DataUnavailable
 from atoll.protocol.base.printable import printable
-from atoll.protocol.sync.file_list import SCHEME as SCHEME
 from atoll.protocol.sync.file_list import FilePiece, split_paths
+from atoll.protocol.sync.locations import SCHEME
 
 from .candidates import Candidate
 from .formats.columns import NAMES

@@ -12,7 +12,8 @@ from numpy.typing import NDArray
 
 from atoll.node.models.data_config import DataConfig, parse_weights
 from atoll.protocol.base.errors import DataError
-from atoll.protocol.sync.file_list import SEPARATOR, split_paths
+from atoll.protocol.sync.file_list import split_paths
+from atoll.protocol.sync.locations import SEPARATOR
 from atoll.protocol.wire.cursor import Cursor
 
 from .index import Index

@@ -17,11 +17,11 @@ import msgspec
 from blake3 import blake3
 
 from atoll.node.hub.access import cache_home
-from atoll.node.models.config import AnyModelConfig, DataConfig
-from atoll.node.models.data_config import MAX_SYSTEM_PROMPT
+from atoll.node.models.config import AnyModelConfig
+from atoll.node.models.data_config import MAX_SYSTEM_PROMPT, DataConfig
 from atoll.protocol.base.errors import DataError, UsageError
-from atoll.protocol.sync.file_list import SEPARATOR, OnProgress, local_paths, parse_index
-from atoll.protocol.sync.locations import is_alias
+from atoll.protocol.sync.file_list import OnProgress, local_paths, parse_index
+from atoll.protocol.sync.locations import SEPARATOR, is_alias
 
 from . import hub, text
 from .cache import write_atomically
@@ -38,7 +38,7 @@ from .mixture import Mixture
 from .released_choice import is_unchanged_since
 from .row_cache import survey_once
 from .samples import bos_of
-from .schedule import FEW_PARTS as FEW_PARTS
+from .schedule import FEW_PARTS
 from .selection import RELEASES, as_released, local_candidates, select
 from .shards import schedule_of
 from .sources import has_sources, survey_sources

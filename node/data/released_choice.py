@@ -8,7 +8,8 @@ from pathlib import Path
 from atoll.node.hub.access import cache_home
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
-from atoll.protocol.sync.file_list import SEPARATOR, local_paths, split_paths
+from atoll.protocol.sync.file_list import local_paths, split_paths
+from atoll.protocol.sync.locations import SEPARATOR
 
 from .index import Index
 from .selection import RELEASES, Release, as_released, local_candidates

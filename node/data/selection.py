@@ -21,7 +21,8 @@ from atoll.protocol.sync.file_list import OnProgress, portable_name, split_paths
 from .candidates import Candidate, Selection
 from .export_files import NOT_CONVERSATIONS
 from .formats.card import Configuration, card_splits, configurations, read_card
-from .formats.documents import NoTextColumn, find_columns, format_of
+from .formats.columns import NoTextColumn
+from .formats.documents import find_columns, format_of
 from .formats.saved import leftovers
 from .formats.streams import Source, detect_encoding, head_of, plain_name
 from .layout import MORE_SPLITS, SPLITS, Split, components, named_for_splits, words_of

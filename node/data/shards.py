@@ -15,7 +15,8 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from atoll.node.models.config import AnyModelConfig, DataConfig
+from atoll.node.models.config import AnyModelConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
 
 from . import hub

@@ -13,7 +13,8 @@ import msgspec
 from atoll.node.models.data_config import DataConfig, parse_weights
 from atoll.protocol.base.errors import DataError, UsageError
 from atoll.protocol.base.printable import printable
-from atoll.protocol.sync.file_list import SCHEME, SEPARATOR, OnProgress, split_paths
+from atoll.protocol.sync.file_list import OnProgress, split_paths
+from atoll.protocol.sync.locations import SCHEME, SEPARATOR
 
 from .candidates import Candidate, Selection
 from .formats.overlap import Overlap

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from atoll.node.models.data_config import DataConfig
-from atoll.protocol.sync.file_list import SCHEME, split_paths
+from atoll.protocol.sync.file_list import split_paths
+from atoll.protocol.sync.locations import SCHEME
 
 from .formats.documents import format_of
 from .hub import survey_hub

@@ -6,10 +6,10 @@ from atoll.protocol.base.errors import NetworkError
 from atoll.protocol.base.file_lock import is_locked
 from atoll.protocol.base.state_folder import LOCK_FILE
 from atoll.protocol.wire.address import Multiaddr, RunAddress, read_address
+from atoll.protocol.wire.local_address import from_here
 from atoll.protocol.wire.transport import PeerId
 
 from .folder import HostFolder, Settings
-from .reachability import from_here
 
 
 def hosted_address(folder: HostFolder) -> str:

@@ -19,7 +19,7 @@ from atoll.node.data.pinning import absolute
 from atoll.node.data.sources import split_weights
 from atoll.node.planning.traffic_budget import TrafficBudget
 from atoll.protocol.libp2p.daemon.proxied import TRUSTED_PROXIES
-from atoll.protocol.sync.file_list import SCHEME
+from atoll.protocol.sync.locations import SCHEME
 from atoll.protocol.watch.about import Recruiting
 from atoll.protocol.wire.address import Multiaddr, listen_addresses, read_address
 

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from atoll.monitoring.results.answers import ANSWERS_FILE, PROMPTS_FILE, write_prompts
-from atoll.protocol.archive.disk_needs import OBSERVER_FOLDER
-from atoll.protocol.base.state_folder import folder_error
+from atoll.protocol.base.state_folder import OBSERVER_FOLDER, folder_error
 from atoll.protocol.watch.prompts import Prompt
 
 from .folder import HostFolder

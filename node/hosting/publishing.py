@@ -13,9 +13,9 @@ from atoll.node.hub.repository import claim_repository
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.organiser.exports.hub_upload import check_upload
 from atoll.node.runtime.model_jobs.publisher import KEEP, PublishOptions, describe_storage, resumed
-from atoll.protocol.archive.disk_needs import OBSERVER_FOLDER
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.private_files import make_private_folder
+from atoll.protocol.base.state_folder import OBSERVER_FOLDER
 from atoll.protocol.rules.manifest import Manifest
 
 from .folder import HostFolder

@@ -16,7 +16,6 @@ from atoll.protocol.base.shutdown import aside
 from atoll.protocol.libp2p.daemon.ports import reserve
 from atoll.protocol.libp2p.nat.interfaces import is_own
 from atoll.protocol.wire.address import Multiaddr, announce_addresses
-from atoll.protocol.wire.local_address import from_here as from_here
 
 PATIENCE = 4.0
 """Seconds for the DNS lookup, and for the test connection."""

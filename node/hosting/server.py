@@ -18,8 +18,7 @@ import msgspec
 from atoll.monitoring.attendance.record import RunDate, write_date
 from atoll.monitoring.compute.server_traffic import ServerLimits, write_limits
 from atoll.monitoring.results.answers import ANSWERS_FILE, PROMPTS_FILE
-from atoll.node.monitor.events import EVENT_FILE, last_event
-from atoll.protocol.archive.disk_needs import OBSERVER_FOLDER
+from atoll.node.monitor.events import last_event
 from atoll.protocol.base.child_process import (
     ChildFailed,
     command,
@@ -32,7 +31,9 @@ from atoll.protocol.base.child_process import (
 )
 from atoll.protocol.base.disk import temporary_folder
 from atoll.protocol.base.errors import AtollError, ResourceError, UsageError
+from atoll.protocol.base.event_log import EVENT_FILE
 from atoll.protocol.base.process_limits import lower_priority
+from atoll.protocol.base.state_folder import OBSERVER_FOLDER
 from atoll.protocol.phases.log import FILE, FOLDER, PhaseLog
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.signed_manifest import load_signed

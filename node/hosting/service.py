@@ -15,11 +15,11 @@ from importlib import metadata
 from pathlib import Path
 
 import atoll
-from atoll.node.hub.proxy import proxies
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.base.child_process import command
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.filesystem import set_aside
+from atoll.protocol.base.proxy_login import proxies
 from atoll.protocol.base.state_folder import folder_error
 
 from .folder import HostFolder

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 from atoll.node.runtime.own_pc import wsl_startup
-from atoll.node.runtime.own_pc.windows import is_wsl as is_wsl
+from atoll.node.runtime.own_pc.windows import is_wsl
 
 SYSTEMD_FOLDER = Path("/run/systemd/system")
 """It exists only if systemd has started the system. Containers often have ``systemctl`` without that."""

@@ -19,7 +19,7 @@ from atoll.monitoring.recruiting import (
     install_command,
     join_command,
 )
-from atoll.node.models.config import DataConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.planning.server import ServerPlan
 from atoll.protocol.base.units import human_bytes, several
 from atoll.protocol.rules.manifest import Manifest

@@ -10,9 +10,10 @@ from dataclasses import replace
 
 from atoll.node.organiser.drafts.scaling import SMALL
 from atoll.node.planning.machines import GPUS, Gpu
+from atoll.node.planning.needs import needs_of
 from atoll.node.planning.overview import Trial
 from atoll.node.planning.planner import Plan
-from atoll.node.planning.prediction import Prediction, needs_of, predict
+from atoll.node.planning.prediction import Prediction, predict
 from atoll.node.sizing.step_time import computed_tokens
 from atoll.protocol.base.host_limits import available_memory, pool_threads
 

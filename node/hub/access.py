@@ -23,13 +23,13 @@ from atoll.installation import hf
 from atoll.protocol.base.errors import AtollError, DiskFull, ModelUnavailable, NetworkError, ResourceError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.private_files import make_private_folder, restrict
-from atoll.protocol.base.proxy_login import LoginRefused
+from atoll.protocol.base.proxy_login import LoginRefused, proxies
 from atoll.protocol.base.state_folder import state_home
 from atoll.protocol.sync.file_list import hash_range
 
 from .certificates import stale_variable, trust_advice
 from .login import login_advice
-from .proxy import proxies, proxy_error
+from .proxy import proxy_error
 
 REPOSITORY = r"^[A-Za-z0-9][\w.-]{0,95}(/[A-Za-z0-9][\w.-]{0,95})?$"
 """The form of a repository name."""

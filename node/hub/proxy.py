@@ -6,8 +6,7 @@ import os
 
 from atoll.installation import pip_install
 from atoll.protocol.base.errors import NetworkError
-from atoll.protocol.base.proxy_login import VARIABLES as VARIABLES
-from atoll.protocol.base.proxy_login import proxies as proxies
+from atoll.protocol.base.proxy_login import proxies
 from atoll.protocol.libp2p.peers.http_proxy import is_well_formed, malformed_url
 
 SCHEMES = ("http", "https", "socks5", "socks5h")

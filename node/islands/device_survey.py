@@ -13,8 +13,7 @@ import sys
 from collections.abc import Sequence
 from typing import TypeVar
 
-from atoll.node.training.options import Check as Check
-from atoll.node.training.options import Devices, Gpu, Timing
+from atoll.node.training.options import Check, Devices, Gpu, Timing
 from atoll.protocol.base.child_process import ChildFailed, answer, call
 from atoll.protocol.base.errors import ResourceError
 

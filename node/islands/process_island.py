@@ -18,8 +18,10 @@ from typing import Any, TypeVar, cast
 import msgspec
 import numpy as np
 
-from atoll.node.models.config import DataConfig, InnerConfig
-from atoll.protocol.averaging.island import Island, Progress, Run, Snapshot
+from atoll.node.models.config import InnerConfig
+from atoll.node.models.data_config import DataConfig
+from atoll.protocol.averaging.island import Island, Progress, Run
+from atoll.protocol.averaging.snapshot import Snapshot
 from atoll.protocol.base.errors import AtollError, ResourceError
 from atoll.protocol.diloco.overlap import move
 from atoll.protocol.rules.manifest import Manifest

@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Self
 
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
+from atoll.node.models.config import InnerConfig, read_model_table
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.staged import StagedSpec
 from atoll.node.training.options import DeviceOptions, had_gpu
 from atoll.protocol.averaging.island import Run
@@ -20,7 +21,6 @@ from .trainer.channel import Stage
 from .trainer.lease_gate import Feed
 from .trainer.restarts import Restarts
 from .trainer.stage_supervisor import StageSupervisor
-from .trainer.stage_supervisor import TrainerLost as TrainerLost
 from .trainer.watchdog import LIMIT_IN_STEPS, SLACK
 from .trainer_config import TrainerConfig
 

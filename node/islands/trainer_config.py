@@ -11,7 +11,8 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from atoll.node.data.cache import FOLDER
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import AnyModelConfig, DataConfig, InnerConfig
+from atoll.node.models.config import AnyModelConfig, InnerConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.training.microbatch import FIRST_TRY
 from atoll.node.training.options import DeviceOptions
 

@@ -23,7 +23,8 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from atoll.protocol.averaging.island import Island, Progress, Run, Snapshot
+from atoll.protocol.averaging.island import Island, Progress, Run
+from atoll.protocol.averaging.snapshot import Snapshot
 from atoll.protocol.codecs import MAX_MAGNITUDE
 from atoll.protocol.diloco.overlap import left, move
 from atoll.protocol.rules.manifest import Manifest

@@ -8,7 +8,7 @@ from typing import Any
 
 import httpx2
 
-from atoll.node.hub.proxy import proxies
+from atoll.protocol.base.proxy_login import proxies
 
 
 @dataclass

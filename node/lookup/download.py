@@ -14,11 +14,11 @@ import httpx2
 
 from atoll.node.hub.certificates import stale_variable, trust_advice
 from atoll.node.hub.login_limit import limit_logins
-from atoll.node.hub.proxy import accept_socks, proxies, proxy_error
+from atoll.node.hub.proxy import accept_socks, proxy_error
 from atoll.node.hub.racing import race_addresses
 from atoll.protocol.base.errors import AddressError, NetworkError, PageDown, PagePrivate
 from atoll.protocol.base.printable import printable
-from atoll.protocol.base.proxy_login import LoginRefused
+from atoll.protocol.base.proxy_login import LoginRefused, proxies
 from atoll.protocol.libp2p.peers.http_proxy import ADVICE_ON_PORTS, HTTPS_PORT, is_local, refusal
 from atoll.protocol.wire.private_link import CHALLENGE
 from atoll.protocol.wire.ticket import without_secrets

@@ -32,16 +32,6 @@ from .module_config import ModuleConfig, is_module
 from .presets import DEFAULT_PRESET, INNER, PRESETS
 from .table import Table, validated
 
-__all__ = [
-    "AnyModelConfig",
-    "DataConfig",
-    "HFModelConfig",
-    "InnerConfig",
-    "ModelConfig",
-    "descriptions",
-    "read_model_table",
-    "to_toml",
-]
 _TOKENS = r"^([0-9]{1,7}(,[0-9]{1,7}){0,255})?$"
 
 

@@ -28,12 +28,13 @@ from atoll.protocol.base.disk import TEMPORARY, Buffer, replace_file
 from atoll.protocol.base.errors import CheckpointError, ManifestError, ResourceError, why_unreadable
 from atoll.protocol.base.filesystem import check_visible, set_aside
 from atoll.protocol.base.private_files import make_private_folder
-from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.position import Position
 from atoll.protocol.storage.checkpoints import MAX_HEADER, file_pieces, float32_header
 
 from .catalog import spec_of
-from .config import AnyModelConfig, DataConfig, read_model_table
+from .config import AnyModelConfig, read_model_table
+from .data_config import DataConfig
 from .files import MissingFile, looking_in, obtain
 
 log = logging.getLogger(__name__)

@@ -28,9 +28,7 @@ from atoll.node.hub.access import OnProgress, cache_home, check_space, download_
 from atoll.protocol.base.errors import ConfigError, DiskFull, ResourceError, StateError
 from atoll.protocol.base.private_files import make_private_folder
 
-from .layer_files import SINGLE_WEIGHTS as SINGLE_WEIGHTS
-from .layer_files import WEIGHTS_INDEX as WEIGHTS_INDEX
-from .layer_files import Span, WeightFiles, index_of
+from .layer_files import SINGLE_WEIGHTS, WEIGHTS_INDEX, Span, WeightFiles, index_of
 
 Part = Literal["config", "tokenizer", "processor", "weights", "initial", "pretrained", "license"]
 

@@ -14,9 +14,10 @@ import msgspec
 from atoll.protocol.base.errors import ConfigError
 from atoll.protocol.codecs.sparse import KEPT, STRETCH
 from atoll.protocol.diloco.initial_weights import TensorSpec
-from atoll.protocol.rules.manifest import MAX_TENSORS
+from atoll.protocol.rules.tables.state_section import MAX_TENSORS
 
-from .files import MAX_SETTINGS, SINGLE_WEIGHTS, Pin, listing, obtain, stored
+from .files import MAX_SETTINGS, Pin, listing, obtain, stored
+from .layer_files import SINGLE_WEIGHTS
 from .module_config import ModuleConfig, needs_script
 from .spec import Floats, ModelSpec
 

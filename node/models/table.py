@@ -8,7 +8,7 @@ from typing import Any
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 from atoll.protocol.base.errors import ManifestError
-from atoll.protocol.rules.manifest import explain
+from atoll.protocol.base.validation_errors import explain
 
 
 class Table(BaseModel):

@@ -7,8 +7,7 @@ from itertools import accumulate
 from rich.text import Text
 
 from atoll.monitoring.compute.use import KINDS, ComputeUse
-
-from .event_lines import several
+from atoll.protocol.base.units import several
 
 WIDTH = 50
 MARKS = {

@@ -20,29 +20,14 @@ import msgspec
 import atoll
 from atoll.protocol.base.errors import Lack
 from atoll.protocol.base.printable import harmless, printable
-from atoll.protocol.base.units import human_bytes
 
 from .event_lines import (
-    ALONE,
-    BELOW_QUORUM,
     OFFLINE,
-    RESTS,
-    WHILE_OFFLINE,
     WORKING,
     below_quorum,
     box_progress,
     describe,
-    describe_announcement,
-    describe_phase,
-    describe_progress,
-    describe_reachable,
-    describe_resync,
-    describe_unreachable,
-    describe_use,
     is_outdated,
-    outer_step,
-    several,
-    short,
 )
 from .transfers import DOWNLOADS, Downloads, LinkLines
 from .waits import Waits
@@ -52,31 +37,6 @@ if TYPE_CHECKING:
     from rich.console import Console
     from rich.live import Live
 
-__all__ = [
-    "ALONE",
-    "BELOW_QUORUM",
-    "OFFLINE",
-    "RESTS",
-    "WHILE_OFFLINE",
-    "WORKING",
-    "ConsoleEcho",
-    "LogStyle",
-    "below_quorum",
-    "box_progress",
-    "describe",
-    "describe_announcement",
-    "describe_phase",
-    "describe_progress",
-    "describe_reachable",
-    "describe_resync",
-    "describe_unreachable",
-    "describe_use",
-    "human_bytes",
-    "is_outdated",
-    "outer_step",
-    "several",
-    "short",
-]
 
 PROGRESS_EVERY = 60.0
 """Seconds between progress lines when the output is not a terminal."""

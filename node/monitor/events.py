@@ -111,21 +111,6 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from atoll.protocol.base.event_log import EVENT_FILE, EventLog
-
-__all__ = [
-    "EVENT_FILE",
-    "Alone",
-    "EventLog",
-    "EventTail",
-    "last_event",
-    "last_events",
-    "last_head_time",
-    "last_step_time",
-    "lone_commits",
-    "read_events",
-]
-
 Event = dict[str, Any]
 
 REMEMBERED = 86400.0

@@ -9,11 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from atoll.protocol.base.errors import Lack, StateError, why_unreadable
+from atoll.protocol.base.event_log import EVENT_FILE
 from atoll.protocol.base.printable import printable
 
 from .divergence import describe_divergence
 from .event_lines import OFFLINE, below_quorum, describe
-from .events import EVENT_FILE, Alone, events_backwards, last_event, last_head_time, last_step_time, lone_commits
+from .events import Alone, events_backwards, last_event, last_head_time, last_step_time, lone_commits
 
 FOLLOWERS = ("observing", "serving")
 """The states of peers that follow the run without training."""

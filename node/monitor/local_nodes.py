@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from atoll.protocol.base.event_log import EVENT_FILE
 from atoll.protocol.base.state_folder import state_home
-
-from .events import EVENT_FILE
 
 
 def local_nodes() -> list[Path]:

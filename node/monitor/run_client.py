@@ -19,10 +19,10 @@ from atoll.monitoring.view.model import LIVE
 from atoll.protocol.audit.book import auditor_of
 from atoll.protocol.base.errors import NetworkError, PeerMisbehaved, TicketRefused, TransportError
 from atoll.protocol.base.printable import printable
-from atoll.protocol.membership.admission import refusal_of
 from atoll.protocol.membership.clock_skew import ClockWatch
 from atoll.protocol.membership.names import fetch_names
 from atoll.protocol.membership.server_disks import full_disks
+from atoll.protocol.membership.ticket_refusals import refusal_of
 from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.watch.lies import LieRow, ask_lies
 from atoll.protocol.watch.links import LinkStatus
@@ -53,18 +53,6 @@ if TYPE_CHECKING:
 
     from .survey import Survey, Surveyor
 
-__all__ = [
-    "ASKED",
-    "LIVE",
-    "OVERDUE",
-    "PATIENCE",
-    "POLLED",
-    "POLL_TIMEOUT",
-    "TRAINERS",
-    "RunClient",
-    "Snapshot",
-    "print_warning",
-]
 
 ASKED = 3
 """The number of peers, besides those in the run address, that are asked in turn for the manifest."""
@@ -137,7 +125,7 @@ class RunClient:
             NetworkError: No peer sent it. For a while, later calls then fail without asking again.
         """
         from atoll.monitoring.follower import AGAIN
-        from atoll.protocol.sync.server import manifest_of
+        from atoll.protocol.sync.client import manifest_of
 
         if self._manifest is not None:
             return self._manifest

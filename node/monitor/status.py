@@ -34,11 +34,11 @@ from atoll.protocol.base.event_log import is_missing, missing, quorum_remedy
 from atoll.protocol.base.file_lock import is_locked
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.state_folder import LOCK_FILE
-from atoll.protocol.base.units import format_progress, format_rate
+from atoll.protocol.base.units import format_progress, format_rate, several
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.peer_records import Record, is_helper
 
-from .command_warnings import with_warnings
+from .command_warnings import print_warning, with_warnings
 from .compute_bar import compute_bar
 from .divergence import RUN_REMEDY
 from .event_lines import (
@@ -49,13 +49,13 @@ from .event_lines import (
     describe_use,
     is_outdated,
     outer_step,
-    several,
     short,
 )
 from .events import last_events
 from .health import divergence_of, event_log_of, in_a_row
 from .local_nodes import local_nodes
-from .run_client import OVERDUE, TRAINERS, RunClient, Snapshot, print_warning
+from .run_client import RunClient
+from .snapshot import OVERDUE, TRAINERS, Snapshot
 from .standby import STANDING_BY
 from .terminal import Columns, OneScreen
 from .transfers import describe_link

@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from atoll.node.monitor.command_warnings import print_warning, with_warnings
-from atoll.node.monitor.run_client import RunClient, Snapshot
+from atoll.node.monitor.run_client import RunClient
+from atoll.node.monitor.snapshot import Snapshot
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import NetworkError, ResourceError, TransportError, UsageError
 from atoll.protocol.wire.address import RunAddress, peer_of
@@ -242,8 +243,9 @@ async def _find_in_logs(
     outer_step: int | None,
 ) -> Found:
     """Find a commit in the verified log of one of the peers that have these records."""
+    from atoll.protocol.sync.client import ask
     from atoll.protocol.sync.fetcher import Fetcher
-    from atoll.protocol.sync.server import GetHeads, Heads, ask
+    from atoll.protocol.sync.messages import GetHeads, Heads
 
     reasons: list[str] = []
 
@@ -404,6 +406,3 @@ def save_delegation(path: Path, text: str) -> None:
         replace_file(path, f"{text}\n".encode(), is_private=False)
     except OSError as error:
         raise ResourceError(f"cannot write {path}: {error.strerror}; specify another file with -o") from None
-
-
-__all__ = ["anchor_run", "delegate_anchoring", "save_delegation"]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from atoll.monitoring.options import OFF
-from atoll.node.models.config import DataConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.base.errors import NetworkError, TransportError, UsageError
 from atoll.protocol.base.printable import printable

@@ -16,8 +16,8 @@ from atoll.monitoring.suspects import Suspect, describe_suspects, removal_of, su
 from atoll.monitoring.view.page import audits_json
 from atoll.monitoring.view.sentences import describe_audits
 from atoll.node.models.catalog import local_initial
-from atoll.node.monitor.console import several
-from atoll.node.monitor.run_client import PATIENCE, RunClient, Snapshot
+from atoll.node.monitor.run_client import PATIENCE, RunClient
+from atoll.node.monitor.snapshot import Snapshot
 from atoll.node.runtime.session import MANIFEST_FILE
 from atoll.protocol.archive.folder import LocalHistory
 from atoll.protocol.archive.phase_reports import PhaseReport, RunReport
@@ -28,6 +28,7 @@ from atoll.protocol.archive.verifier import START, LaterHead, OnProgress, Proble
 from atoll.protocol.audit.book import AuditBook, auditor_of
 from atoll.protocol.base.errors import AtollError, NetworkError, PeerMisbehaved, StateError, TransportError
 from atoll.protocol.base.printable import printable
+from atoll.protocol.base.units import several
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.membership.names import fetch_names, read_names
 from atoll.protocol.phases.disks import store_folder

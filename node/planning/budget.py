@@ -15,7 +15,8 @@ from atoll.protocol.rules.schedules import holds_peak
 from .corpus import data_for
 from .dates import DAY, Deadline, end_of_training, format_date
 from .flaws import shortfall
-from .prediction import Job, Prediction, predict
+from .job import Job
+from .prediction import Prediction, predict
 from .saving import Saver
 from .search import choose, least_tokens
 from .units import count, duration

@@ -10,8 +10,7 @@ from datetime import datetime, timedelta
 from atoll.monitoring.attendance.forecast import Attendance
 from atoll.monitoring.attendance.hours import ALWAYS, Hours
 from atoll.protocol.base.errors import UsageError
-
-from .units import SECONDS
+from atoll.protocol.base.units import SECONDS
 
 DAY = SECONDS["d"]
 MAX_DAYS = 3650

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 
-from atoll.node.monitor.console import several
 from atoll.node.organiser.drafts import scaling
 from atoll.node.organiser.drafts.scaling import FEW_ROUNDS, LARGE_BATCH
+from atoll.protocol.base.units import several
 
-from .prediction import Job, Prediction
+from .job import Job
+from .prediction import Prediction
 from .units import count
 
 

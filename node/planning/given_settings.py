@@ -20,7 +20,8 @@ from atoll.node.organiser.drafts.data_checks import (
     survey_for,
     survey_warnings,
 )
-from atoll.node.organiser.drafts.fine_tuning import Examples, rehearsed_run
+from atoll.node.organiser.drafts.examples import Examples
+from atoll.node.organiser.drafts.fine_tuning import rehearsed_run
 from atoll.node.organiser.drafts.flags import FLAG_OF, FLAGS
 from atoll.node.organiser.drafts.model_continued import lowered_rates
 from atoll.node.organiser.drafts.model_pins import pin_model_config
@@ -32,10 +33,12 @@ from atoll.protocol.base.errors import UsageError
 from atoll.protocol.codecs import DENSITIES, get_codec, has_density
 from atoll.protocol.codecs.sparse import KEPT
 from atoll.protocol.rules.inner_optimizers import inner_optimizer
-from atoll.protocol.rules.manifest import MAX_FRAGMENTS, Manifest
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.manifest_checks import MAX_FRAGMENTS
 
+from .job import Job, Settings
 from .models import shape_of
-from .prediction import Job, Prediction, Settings
+from .prediction import Prediction
 
 _SEARCHED = [field.name for field in fields(Settings) if field.name not in ("density", "nodes")]
 CHECKPOINTS = "state.checkpoint_every"

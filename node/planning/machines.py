@@ -10,9 +10,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from atoll.node.organiser.drafts.spellings import as_count
-from atoll.node.sizing.device import Precision
+from atoll.node.sizing.precision import Precision
 from atoll.protocol.base.errors import ManifestError, UsageError, why_unreadable
+from atoll.protocol.base.units import as_count
 from atoll.protocol.rules.manifest_file import read_toml
 
 from .units import read_bytes, read_rate

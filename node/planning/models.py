@@ -31,7 +31,7 @@ from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.organiser.drafts.unused_settings import warn
 from atoll.node.sizing.shape import FrozenType, ModelShape
 from atoll.protocol.base.errors import UsageError
-from atoll.protocol.rules.manifest_sections import MAX_LAYERS
+from atoll.protocol.rules.tables.state_section import MAX_LAYERS
 
 PARAMETERS = (10_000, 2**40)
 MAX_WIDTH = 1 << 20

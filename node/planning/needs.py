@@ -18,7 +18,7 @@ from atoll.node.sizing.passes import most_sequences
 from atoll.node.sizing.shape import ModelShape
 from atoll.node.sizing.step_time import computed_tokens, launch_seconds
 from atoll.protocol.rules.inner_optimizers import inner_optimizer
-from atoll.protocol.rules.manifest import rounds_in_flight
+from atoll.protocol.rules.tables.round_section import rounds_in_flight
 
 from .job import Job, Settings
 from .lanes import Pipeline, as_nodes, stage_of, stages_of

@@ -10,8 +10,8 @@ from functools import lru_cache
 from atoll.protocol.averaging.checking import SAMPLED
 from atoll.protocol.codecs import averages_codec, get_codec
 from atoll.protocol.rules.cost import RELAY, Link, Load, Relay, Routes, divide, shared_seconds
-from atoll.protocol.rules.manifest import suggested_chunk
 from atoll.protocol.rules.pace import MARGIN, Pacing, Slack, choose_pace, sufficient_upload
+from atoll.protocol.rules.tables.defaults import suggested_chunk
 
 from .machines import Machine
 

@@ -37,16 +37,15 @@ from .budget import Budgets, date_lines, is_short_of_data
 from .corpus import assumed_cost, data_for
 from .dates import Deadline, end_of_training, format_date
 from .given_settings import PlannedData
-from .job import Rehearsal
+from .job import MFU, Job, Rehearsal
 from .machines import FIELDS, Machine, make_machine, read_machines
 from .models import can_be_cut, planned_shape, resolved
-from .prediction import MFU, Job, Prediction, predict
+from .prediction import Prediction, predict
 from .saving import Saver, extra_loss
 from .search import fits_in
 from .server import ServerPlan, model_files, planned_size
 from .traffic import TrafficPlan
-from .traffic_budget import HOME_UP as HOME_UP
-from .traffic_budget import NEGLIGIBLE, NO_BUDGET, TrafficBudget
+from .traffic_budget import HOME_UP, NEGLIGIBLE, NO_BUDGET, TrafficBudget
 
 HOME_SILENCE = 15
 """The longest failure timeout in seconds that a plan chooses for a home's uplink."""

@@ -15,26 +15,14 @@ from dataclasses import dataclass, replace
 from atoll.node.organiser.drafts.manifest_defaults import CAP_ROUNDS, LEASE_ROUNDS
 from atoll.protocol.rules.pace import Slack, advised_download, window_of
 
-from .batch_shares import BISECTIONS as BISECTIONS
 from .batch_shares import needs_together
-from .job import CHECKPOINT_EVERY, will_train_through
-from .job import MFU as MFU
-from .job import STARTUP as STARTUP
-from .job import Job as Job
-from .job import Settings as Settings
-from .job import may_train_through as may_train_through
+from .job import CHECKPOINT_EVERY, Job, Settings, may_train_through, will_train_through
 from .lanes import as_nodes, stage_of, working_shares
 from .machines import Machine
-from .needs import ACTIVATION_BYTES as ACTIVATION_BYTES
-from .needs import BLOCK_TRAFFIC as BLOCK_TRAFFIC
-from .needs import FLOAT32_SLOWDOWN as FLOAT32_SLOWDOWN
-from .needs import LOGIT_TRAFFIC as LOGIT_TRAFFIC
-from .needs import MACHINE_GPUS as MACHINE_GPUS
-from .needs import REACHED as REACHED
-from .needs import Needs as Needs
-from .needs import needs_of as needs_of
-from .needs import reachable_mfu as reachable_mfu
-from .needs import stage_seconds as stage_seconds
+from .needs import (
+    MACHINE_GPUS,
+    Needs,
+)
 from .network import LINK_OVERHEAD, Round, join_seconds, predict_round
 
 COPY_RATE = 10e9

@@ -8,9 +8,8 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
-from atoll.node.monitor.console import several
 from atoll.protocol.archive.quota import checkpoints_within, kept_steps
-from atoll.protocol.base.units import format_rate, human_bytes
+from atoll.protocol.base.units import format_rate, human_bytes, several
 from atoll.protocol.codecs import get_codec, has_density
 from atoll.protocol.rules.counting.work import OPEN_SPEED
 from atoll.protocol.rules.inner_optimizers import inner_optimizer
@@ -19,8 +18,10 @@ from atoll.protocol.wire.ticket import MAX_GRANT, MAX_SPEED
 
 from . import disk_wear, flaws, relay_streams
 from .audits import AuditPlan
+from .job import Job
 from .machines import Machine
-from .prediction import Job, Needs, Prediction, predict, reachable_mfu
+from .needs import Needs, reachable_mfu
+from .prediction import Prediction, predict
 from .search import TARGET, bottleneck, curve, fits_in, utilisation_as_planned
 from .server import ServerPlan
 from .traffic import TrafficPlan

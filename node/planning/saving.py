@@ -19,8 +19,9 @@ from atoll.protocol.codecs.sparse import KEPT
 from .audits import usual_audits
 from .flaws import needed_rounds
 from .formats import Format, dense_codecs, is_sparse_useful, thriftier_than_sparse
+from .job import Settings
 from .learning import loss_cost, loss_exponent
-from .prediction import Prediction, Settings, predict
+from .prediction import Prediction, predict
 from .search import MAX_INNER_STEPS, SPARSE_ROUNDS, TARGET
 from .traffic import TrafficPlan
 from .traffic_budget import EQUAL_LOSS, HELPER_SHARES, NEGLIGIBLE, TrafficBudget

@@ -10,7 +10,7 @@ from typing import Any
 
 from atoll.node.organiser.drafts import scaling
 from atoll.protocol.base.errors import UsageError
-from atoll.protocol.base.rates import format_rate
+from atoll.protocol.base.units import format_rate
 from atoll.protocol.codecs import DENSITIES, get_codec, has_density
 from atoll.protocol.codecs.sparse import KEPT
 from atoll.protocol.rules.manifest_checks import MAX_FRAGMENTS
@@ -20,10 +20,11 @@ from atoll.protocol.wire.messages import MAX_MEMBERS
 from . import relay_streams
 from .flaws import largest_step
 from .formats import FINE, Format, dense_codecs
+from .job import Job, Settings, may_train_through
 from .lanes import as_nodes
 from .learning import learning_speed
-from .needs import busy_batch
-from .prediction import Job, Needs, Prediction, Settings, may_train_through, needs_of, predict
+from .needs import Needs, busy_batch, needs_of
+from .prediction import Prediction, predict
 from .units import duration
 
 TARGET = 0.95

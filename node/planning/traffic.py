@@ -25,8 +25,7 @@ from .needs import ACTIVATION_BYTES
 from .network import COPIES
 from .prediction import Prediction, predict
 from .search import MAX_INNER_STEPS
-from .traffic_budget import MONTH as MONTH
-from .traffic_budget import NO_BUDGET, WEEK, TrafficBudget, allowance
+from .traffic_budget import MONTH, NO_BUDGET, WEEK, TrafficBudget, allowance
 from .units import BYTES_PER_SUBWORD, LARGEST_BYTE_VOCABULARY
 
 LARGE = 1e12

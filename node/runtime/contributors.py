@@ -10,15 +10,16 @@ from typing import Any
 
 from atoll.node.models.config import read_model_table
 from atoll.node.models.export import Checkpoint, Metadata, Provenance
-from atoll.node.monitor.events import EVENT_FILE, read_events
+from atoll.node.monitor.events import read_events
 from atoll.protocol.archive.results import ask_results, validated_since
 from atoll.protocol.archive.stated_license import ask_license
 from atoll.protocol.audit.book import auditor_of
 from atoll.protocol.audit.records import TrackRecord
+from atoll.protocol.base.event_log import EVENT_FILE
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.pipeline.whole import WholeModel
-from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.phases import Phase
+from atoll.protocol.rules.position import Position
 from atoll.protocol.watch.credit_keeper import ask_credits, records_of
 from atoll.protocol.watch.credits import Credits, Ledger, Tally, read_credits
 from atoll.protocol.wire.messages import NO_DIGEST

@@ -32,8 +32,6 @@ from atoll.protocol.wire.address import RunAddress
 
 from .checkpoint_command import CheckpointCommand, CommandOptions
 from .checks.resources import check_before_waiting
-from .duties.progress import IDLE, PROGRESS_EVERY, UseOfTime
-from .exporter import EXPORTS, LEAVING, MAX_CONTRIBUTORS, Waiting
 from .life import live
 from .machine import Machine
 from .member import run_member
@@ -44,7 +42,6 @@ from .observer import observe
 from .options import Finish, NodeOptions, ObserverOptions
 from .owner_limits import why_resting
 from .participant import Participant
-from .peer_runner import CUT_OFF, IN_ORDER, run_peer, saving_every
 from .removal import until_removed
 from .session import Session, log_exit, saying_farewell, telling_failure
 from .session_start import SessionOptions, start_session
@@ -53,22 +50,6 @@ if TYPE_CHECKING:
     from .session import HostCheck
     from .stages.stage_box import StageBox
     from .training_node import TrainingNode
-
-__all__ = [
-    "CUT_OFF",
-    "EXPORTS",
-    "IDLE",
-    "IN_ORDER",
-    "LEAVING",
-    "MAX_CONTRIBUTORS",
-    "PROGRESS_EVERY",
-    "UseOfTime",
-    "Waiting",
-    "run_node",
-    "run_observer",
-    "run_peer",
-    "saving_every",
-]
 
 
 async def run_node(options: NodeOptions) -> int:

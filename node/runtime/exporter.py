@@ -14,7 +14,7 @@ from atoll.protocol.base.disk import REFUSED
 from atoll.protocol.base.errors import AtollError
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.base.vectors import SMALL, Floats
-from atoll.protocol.rules.commits import Position
+from atoll.protocol.rules.position import Position
 
 from .cadence import Cadence
 from .contributors import audited, commit_of, credited, credits_at

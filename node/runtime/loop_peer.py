@@ -45,11 +45,12 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import to_toml
 from atoll.node.models.module import ModuleSpec
 from atoll.node.monitor.watch import NodeWatch
+from atoll.node.sizing.writes import saving_every
 from atoll.protocol.base.errors import AtollError, ConfigError, NetworkError, ResourceError
 from atoll.protocol.base.shutdown import aside, run_to_end
 from atoll.protocol.engine.peer import Peer
-from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.phases import Phase
+from atoll.protocol.rules.position import Position
 from atoll.protocol.wire.messages import better
 
 from .batch_check import BatchCheck
@@ -59,7 +60,7 @@ from .duties.stay_awake import stay_awake_while
 from .life import follow
 from .names import public_name
 from .own_pc.sleep_lock import SleepLock
-from .peer_runner import PeerOptions, open_peer, saving_every
+from .peer_runner import PeerOptions, open_peer
 from .session import Session, log_exit, open_chains, started, telling_failure
 from .session_phases import export_base, final_state
 from .session_start import SessionOptions, start_session

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING
 from atoll.node.islands.device_survey import survey_devices
 from atoll.node.islands.ranks.local_ranks import offered_devices, sharding_devices
 from atoll.node.islands.ranks.world import World
-from atoll.node.monitor.console import several
 from atoll.node.training.fallbacks import NO_PEER_TO_PEER
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.base.shutdown import aside
+from atoll.protocol.base.units import several
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.store import Store
 

@@ -12,8 +12,8 @@ from atoll.protocol.base.disk import REFUSED
 from atoll.protocol.base.vectors import Floats
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.pipeline.whole import Assembly, StageState, WholeModel
-from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.phases import Phase
+from atoll.protocol.rules.position import Position
 from atoll.protocol.wire.transport import PeerId
 
 from .exporter import Waiting

@@ -184,6 +184,6 @@ def stored_traffic(folder: Path) -> dict[str, int]:
 
 
 def _reads_from_hub(session: Session) -> bool:
-    from atoll.node.models.config import DataConfig  # `atoll --help` imports this module, and must not load pydantic.
+    from atoll.node.models.data_config import DataConfig
 
     return session.data.source == "hub" or "hf://" in (DataConfig.from_table(session.manifest.data).path or "")

@@ -13,7 +13,6 @@ from typing import Any
 import atoll
 from atoll.node.models.catalog import spec_of
 from atoll.node.monitor.pacer_check import PacerCheck, is_one_machine
-from atoll.node.sizing.writes import saving_every as saving_every
 from atoll.protocol.averaging.island import Island
 from atoll.protocol.base.process_limits import return_freed_memory
 from atoll.protocol.base.refusal_log import Events
@@ -21,7 +20,7 @@ from atoll.protocol.base.shutdown import on_signals
 from atoll.protocol.base.vectors import SMALL, Floats
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.phases.follower import Superseded
-from atoll.protocol.rules.commits import Position
+from atoll.protocol.rules.position import Position
 
 from .contribution_log import FOLDER, Contributions
 from .duties import (

@@ -16,9 +16,10 @@ from typing import TYPE_CHECKING, Any, cast
 
 import atoll
 from atoll.node.data.pinning import Paths, absolute, as_list, join_paths
-from atoll.node.models.config import AnyModelConfig, DataConfig, InnerConfig, read_model_table, to_toml
+from atoll.node.models.config import AnyModelConfig, InnerConfig, read_model_table, to_toml
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.files import served_digests, stored
-from atoll.node.monitor.console import ConsoleEcho, human_bytes
+from atoll.node.monitor.console import ConsoleEcho
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import (
     AtollError,
@@ -34,6 +35,7 @@ from atoll.protocol.base.filesystem import set_aside
 from atoll.protocol.base.rates import Caps
 from atoll.protocol.base.shutdown import ending
 from atoll.protocol.base.state_folder import StateFolder
+from atoll.protocol.base.units import human_bytes
 from atoll.protocol.membership.admission import Role
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase, check_not_banned

@@ -15,8 +15,8 @@ from atoll.node.models.config import InnerConfig
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.shutdown import aside, on_signals
 from atoll.protocol.diloco.global_state import GlobalState
-from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.phases import check_not_banned
+from atoll.protocol.rules.position import Position
 from atoll.protocol.wire.messages import Head
 from atoll.protocol.wire.transport import PeerId
 

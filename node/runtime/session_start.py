@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, Any
 import atoll
 from atoll.node.data.pinning import Paths
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import DataConfig, InnerConfig, read_model_table, to_toml
+from atoll.node.models.config import InnerConfig, read_model_table, to_toml
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.module_config import require_known_model
 from atoll.node.monitor.join_diagnostics import tell_reasons
 from atoll.protocol.base.errors import ManifestError, StateError

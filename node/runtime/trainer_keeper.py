@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from atoll.node.islands.trainer.lease_gate import Feed
-from atoll.node.models.config import DataConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.wire.transport import PeerId
 

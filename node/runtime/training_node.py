@@ -16,7 +16,8 @@ from atoll.node.islands.encoding.device_encoder import coding_of
 from atoll.node.islands.process_island import TrainerProcess
 from atoll.node.islands.ranks.world import World
 from atoll.node.islands.trainer.channel import Coding
-from atoll.node.models.config import DataConfig
+from atoll.node.models.data_config import DataConfig
+from atoll.node.sizing.writes import saving_every
 from atoll.node.training.options import DeviceOptions, had_gpu, remember_device
 from atoll.protocol.averaging.island import Island
 from atoll.protocol.base.errors import AtollError, ConfigError, Lack
@@ -40,7 +41,7 @@ from .options import Encode, Finish, NodeOptions
 from .own_pc.sleep_lock import SleepLock
 from .owner_limits import OwnerLimits
 from .participant import Participant, Situation
-from .peer_runner import PeerOptions, open_peer, saving_every
+from .peer_runner import PeerOptions, open_peer
 from .rest import Rest, Resting
 from .session import Session, open_chain, started
 from .session_phases import export_base, final_state

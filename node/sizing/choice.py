@@ -9,7 +9,8 @@ from dataclasses import dataclass, field, replace
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.rules.inner_optimizers import inner_optimizer
 
-from .device import RUNTIME, Fit, Precision, Settings, fit
+from .device import RUNTIME, Fit, Settings, fit
+from .precision import Precision
 from .shape import ModelShape
 
 UNLIMITED = sys.maxsize

@@ -15,7 +15,7 @@ from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.codecs import CODECS
 from atoll.protocol.rules.inner_optimizers import ADAMW, inner_optimizer
 
-from .precision import Precision as Precision
+from .precision import Precision
 from .shape import ModelShape
 
 RUNTIME = 600 << 20

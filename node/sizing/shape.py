@@ -9,8 +9,9 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import DataConfig, HFModelConfig, ModelConfig, read_model_table
+from atoll.node.models.config import HFModelConfig, ModelConfig, read_model_table
 from atoll.node.models.cuts import parse_cuts
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.files import MissingFile, folder_of, read_settings
 from atoll.node.models.huggingface.hf import HFSpec
 from atoll.node.models.spec import ModelSpec

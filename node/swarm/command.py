@@ -25,9 +25,9 @@ from rich.live import Live
 from atoll.monitoring.service import describe_event
 from atoll.node.data import pinning
 from atoll.node.data.apart import check_apart
-from atoll.node.models.config import DataConfig, read_model_table
+from atoll.node.models.config import read_model_table
+from atoll.node.models.data_config import DataConfig
 from atoll.node.monitor.command_warnings import remember_warning, with_warnings
-from atoll.node.monitor.console import several
 from atoll.node.monitor.divergence import describe_divergence
 from atoll.node.monitor.events import last_event
 from atoll.node.monitor.terminal import LastingConsole
@@ -38,7 +38,7 @@ from atoll.protocol.base.host_limits import cores
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.private_files import is_general_folder, make_private_folder, restrict
 from atoll.protocol.base.state_folder import folder_error
-from atoll.protocol.base.units import format_duration
+from atoll.protocol.base.units import format_duration, several
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.sync.locations import with_aliases

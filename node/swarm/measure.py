@@ -33,7 +33,8 @@ def measure(
 
     from atoll.node.data.loader import open_samples
     from atoll.node.models.catalog import spec_of
-    from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
+    from atoll.node.models.config import InnerConfig, read_model_table
+    from atoll.node.models.data_config import DataConfig
     from atoll.node.runtime.checks.preflight import prepare
     from atoll.node.runtime.session import data_of
     from atoll.node.training.learner import Learner

@@ -6,10 +6,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from atoll.monitoring.options import WatchOptions
-from atoll.node.data.hub import SCHEME
 from atoll.node.data.pinning import absolute
 from atoll.node.organiser.drafts.model_choice import ModelChoice
 from atoll.node.organiser.drafts.run_settings import RunSettings
+from atoll.protocol.sync.locations import SCHEME
 
 
 @dataclass(frozen=True)

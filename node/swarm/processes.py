@@ -18,8 +18,9 @@ from pathlib import Path
 from types import FrameType, TracebackType
 from typing import Any
 
-from atoll.node.monitor.events import EVENT_FILE, Event, EventTail
+from atoll.node.monitor.events import Event, EventTail
 from atoll.protocol.base.child_process import command
+from atoll.protocol.base.event_log import EVENT_FILE
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.private_files import make_private_folder
 from atoll.protocol.base.process_limits import PR_SET_CHILD_SUBREAPER, PR_SET_PDEATHSIG, prctl

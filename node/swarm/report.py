@@ -9,14 +9,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from atoll.node.monitor.console import human_bytes, several
 from atoll.protocol.base.disk import replace_file
-from atoll.protocol.base.units import format_progress, share_done
+from atoll.protocol.base.units import format_progress, human_bytes, human_count, human_time, several, share_done
 from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.rules.manifest import Manifest
 
 from .ledger import Ledger
-from .table import exit_text, human_count, human_time
+from .table import exit_text
 
 
 def percentile(values: Sequence[float], share: float) -> float | None:

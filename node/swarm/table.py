@@ -10,11 +10,8 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from atoll.node.monitor.console import human_bytes
 from atoll.node.monitor.terminal import FEWEST_ROWS, Columns
-from atoll.protocol.base.units import format_progress, several, share_done
-from atoll.protocol.base.units import human_count as human_count
-from atoll.protocol.base.units import human_time as human_time
+from atoll.protocol.base.units import format_progress, human_bytes, human_count, human_time, several, share_done
 
 from .ledger import Ledger, NodeRow
 

@@ -10,7 +10,8 @@ from atoll.node.data.pinning import collecting
 from atoll.node.data.row_cache import remembering
 from atoll.node.data.survey import Survey
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig, read_model_table
+from atoll.node.models.config import InnerConfig, ModelConfig, read_model_table
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.presets import DEFAULT_PRESET, PRESETS
 from atoll.node.organiser.drafts import fine_tuning, rehearsing
 from atoll.node.organiser.drafts.data_checks import broken_rows, data_warnings, epoch_of, survey_warnings, tokens_for

@@ -6,7 +6,6 @@ import shutil
 import subprocess
 from typing import NamedTuple
 
-from atoll.installation import WHEELS as WHEELS
 from atoll.installation import pip_install
 
 SMI_TIMEOUT = 10.0

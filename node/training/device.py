@@ -20,8 +20,7 @@ from atoll.protocol.base.host_limits import available_memory
 
 from .builds import matching_build, nvidia_cards
 from .microbatch import out_of_memory
-from .options import LEAST_FREE as LEAST_FREE
-from .options import Devices, Gpu, Timing, ranked_gpus
+from .options import LEAST_FREE, Devices, Gpu, Timing, ranked_gpus
 from .passes.agreement import difference_from_cpu
 from .speed import forget_timings, product_speed, time_precisions, timed_precision
 

@@ -13,7 +13,8 @@ from atoll.node.data.loader import open_samples
 from atoll.node.data.samples import ArraySamples, Batch, Samples
 from atoll.node.data.shards import ShardSamples
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import AnyModelConfig, DataConfig, HFModelConfig
+from atoll.node.models.config import AnyModelConfig, HFModelConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.sizing.passes import pass_lengths
 from atoll.protocol.base.errors import DataError
 

@@ -9,9 +9,9 @@ import torch
 
 from atoll.node.models.config import InnerConfig
 from atoll.node.models.spec import ModelSpec
-from atoll.node.sizing.choice import UNLIMITED as UNLIMITED
 from atoll.node.sizing.choice import Hardware, Workload, choose_fit
-from atoll.node.sizing.device import RUNTIME, Fit, Precision
+from atoll.node.sizing.device import RUNTIME, Fit
+from atoll.node.sizing.precision import Precision
 from atoll.node.sizing.shape import ModelShape
 
 from .device import dtype_name, free_memory, half_precision, is_unified, time_device, training_precision

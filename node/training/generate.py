@@ -18,7 +18,8 @@ from atoll.node.data.formats.report import LeftOut
 from atoll.node.data.tokens.templates import Chat, chat_prompt, stop_tokens, template_of
 from atoll.node.data.tokens.tokenizer import ByteTokenizer, Tokenizer, load_tokenizer
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import AnyModelConfig, DataConfig
+from atoll.node.models.config import AnyModelConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.export import Checkpoint, load
 from atoll.node.models.files import folder_of, read_settings
 from atoll.protocol.base.errors import DataError

@@ -39,20 +39,16 @@ from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.host_limits import available_memory, pool_threads
 
 from .base_states import BaseStates
-from .device import choose_device as choose_device
-from .device import unusable_gpu as unusable_gpu
-from .device_model import MOVED_AT_ONCE as MOVED_AT_ONCE
+from .device import choose_device
 from .device_model import DeviceModel, lengths_of_passes, may_compile
-from .device_model import is_retryable as is_retryable
-from .device_model import move_weights as move_weights
 from .fitting import fit_with_options
 from .microbatch import FIRST_TRY, MicroBatch, PassCost, out_of_memory
-from .optim import progress_of_run
 from .options import DeviceOptions
 from .passes.trial_passes import TrialPass, trial_passes
 from .passes.trimming import has_several_examples, trim
 from .passes.verdicts import Verdict
 from .rehearsal import Conversation, MixedPass, Sequences, conversations_of
+from .schedule import progress_of_run
 
 LISTENS = 1.0
 """The target number of seconds between two points at which a step can be interrupted. A sequence is never split."""

@@ -24,9 +24,7 @@ from atoll.protocol.rules.inner_optimizers import ADAMW, OptimizerSpec
 
 from .device import training_precision
 from .optim8bit import AdamW8bit, Int8State
-from .schedule import WSD_DECAY as WSD_DECAY
-from .schedule import progress_of_run as progress_of_run
-from .schedule import rate as rate
+from .schedule import rate
 
 
 class UpdateRule(Protocol):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from atoll.node.sizing.device import Precision
+from atoll.node.sizing.precision import Precision
 
 COMPILE_TIMEOUT = 900.0
 """Seconds that compiling the model may take."""

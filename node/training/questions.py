@@ -16,7 +16,7 @@ from atoll.node.data.pinning import open_index, recipe_of
 from atoll.node.data.samples import Batch
 from atoll.node.data.shards import ShardSamples, ShardTokenizer, schedule_of
 from atoll.node.data.tokens.tokenizer import ByteTokenizer, Tokenizer
-from atoll.node.models.config import DataConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.spec import ModelSpec
 
 TEXT_TOKENS, TEXT_BYTES = 32, 96

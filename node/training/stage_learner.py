@@ -40,10 +40,10 @@ from atoll.protocol.pipeline.frames import IGNORED, are_norms
 
 from .device_model import DeviceModel, lengths_of_passes
 from .fitting import fit_with_options
-from .optim import progress_of_run
 from .options import DeviceOptions
 from .passes.trial_passes import TrialPass, trial_passes
 from .passes.trimming import covering_lengths, has_several_examples, scored_tokens
+from .schedule import progress_of_run
 
 Values = Sequence[Tensor]
 """What enters or leaves a stage: tokens, hidden states or logits, and any sums for the balancing loss of experts."""

@@ -21,9 +21,9 @@ from atoll.protocol.base.refusal_log import Events
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.membership.directory import CANDIDATE_STATES, EXPIRES_IN
-from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.deadline import ASSUMED
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.position import Position
 from atoll.protocol.sync.fetcher import Fetcher
 from atoll.protocol.sync.initial_state import InitialBlobs, InitialOffer, fetch_hashes
 from atoll.protocol.sync.plan import Start

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from atoll.protocol.base.child_process import MAX_LOG
 from atoll.protocol.base.event_log import ROTATE_AT
-from atoll.protocol.base.state_folder import OBSERVER_FOLDER as OBSERVER_FOLDER
+from atoll.protocol.base.state_folder import OBSERVER_FOLDER
 from atoll.protocol.codecs import averages_codec
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.anchor_proofs import MAX_LINEAGE_BYTES

@@ -22,7 +22,8 @@ from atoll.protocol.base.errors import DataError, PeerMisbehaved, PeerSlow, Reso
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.private_files import PRIVATE_FILE, make_private_folder
 from atoll.protocol.base.units import human_bytes
-from atoll.protocol.rules.manifest import MAX_MANIFEST, Manifest
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.manifest_file import MAX_MANIFEST
 from atoll.protocol.sync.data_pieces import LOCAL_SOURCES, SharedRange, locate_pieces, read_list
 from atoll.protocol.sync.file_list import MAX_LIST, OnProgress
 from atoll.protocol.sync.files import DIGEST, FRAME_TIMEOUT, PIECE

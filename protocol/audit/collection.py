@@ -25,7 +25,7 @@ from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.radial import split
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.rules.attestation import detach
-from atoll.protocol.rules.commits import members_in
+from atoll.protocol.rules.counting.contributions import members_in
 from atoll.protocol.wire.messages import Body, hash_of
 from atoll.protocol.wire.transport import PeerId
 

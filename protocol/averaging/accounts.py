@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.overlap import left
 
-from .island import Progress, Snapshot
+from .island import Progress
+from .snapshot import Snapshot
 
 
 def early(fragment: int, due: int, fragments: int, inner_steps: int) -> int:

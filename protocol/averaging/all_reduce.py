@@ -37,7 +37,7 @@ from atoll.protocol.codecs import Codec
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.merging import Merging
 from atoll.protocol.rules.averaged_chunk import Averaged, check, hash_chunk, largest_limit
-from atoll.protocol.rules.commits import members_in
+from atoll.protocol.rules.counting.contributions import members_in
 from atoll.protocol.rules.pace import Course
 from atoll.protocol.wire.messages import (
     AnyRoster,

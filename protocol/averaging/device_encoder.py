@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.overlap import Overlap
-from atoll.protocol.rules.commits import members_in
+from atoll.protocol.rules.counting.contributions import members_in
 from atoll.protocol.wire.messages import Body
 
 from .contribution import Contribution

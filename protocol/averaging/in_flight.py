@@ -28,8 +28,8 @@ from atoll.protocol.wire.messages import Body, Commit, Head, better
 from atoll.protocol.wire.transport import PeerId
 
 from .device_encoder import Encoded
-from .island import Snapshot
 from .round import Round
+from .snapshot import Snapshot
 
 CALLS = 64
 """How many joined invitations a peer remembers when several rounds can be in flight."""

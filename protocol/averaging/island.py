@@ -19,8 +19,6 @@ from atoll.protocol.wire.messages import Span
 from .device_encoder import Encoder
 from .snapshot import Snapshot
 
-__all__ = ["Island", "Progress", "Run", "Snapshot"]
-
 
 class Progress(msgspec.Struct, frozen=True):
     """The island's progress since its last contribution. It is cheap to read at any time."""

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from atoll.protocol.base import waits
 from atoll.protocol.membership.bandwidth import Account, Reading
-from atoll.protocol.rules.commits import members_in
+from atoll.protocol.rules.counting.contributions import members_in
 from atoll.protocol.wire.messages import Commit, Roster, size_of
 
 # The released names of two waits.

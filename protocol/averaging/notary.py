@@ -20,7 +20,7 @@ from atoll.protocol.rules.attestation import (
     inputs_digest,
 )
 from atoll.protocol.rules.averaged_chunk import ATTESTED, pack
-from atoll.protocol.rules.commits import bitmap
+from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import Roster, hash_of

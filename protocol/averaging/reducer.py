@@ -21,12 +21,10 @@ from atoll.protocol.base.digest import BytesLike
 from atoll.protocol.base.errors import NonFinite
 from atoll.protocol.codecs import MAX_MAGNITUDE, averages_codec
 from atoll.protocol.rules.averaged_chunk import hash_chunk, pack
-from atoll.protocol.rules.commits import bitmap
+from atoll.protocol.rules.counting.contributions import bitmap
 
-from .aggregators import WINDOW as WINDOW
 from .all_reduce import chunk_buffer
 from .contribution import Contribution
-from .reducing.serving import Receive as Receive
 from .reducing.serving import Serving
 from .reducing.waiting import Waiting
 

@@ -28,9 +28,11 @@ from atoll.protocol.diloco.overlap import Overlap, move
 from atoll.protocol.diloco.products import dot
 from atoll.protocol.diloco.radial import Norms, radius, scales, squares
 from atoll.protocol.rules.averaged_chunk import Averaged, check_all
-from atoll.protocol.rules.commits import START, Position, members_in, position_of
+from atoll.protocol.rules.commits import position_of
+from atoll.protocol.rules.counting.contributions import members_in
 from atoll.protocol.rules.group_share import group_share
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.position import START, Position
 from atoll.protocol.wire.messages import Body
 from atoll.protocol.wire.transport import Transport
 

@@ -37,9 +37,7 @@ from .checking import Checker
 from .device_encoder import Encoded
 from .reducing.partition_work import PartitionWork
 from .reducing.reassignment import Reassigner
-from .round_state import CHUNK_RETRY as CHUNK_RETRY
-from .round_state import RoundState
-from .round_state import Surroundings as Surroundings
+from .round_state import RoundState, Surroundings
 
 
 class Round:

@@ -5,10 +5,6 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from .units import format_rate, parse_rate
-
-__all__ = ["LINE_BYTES", "UNCAPPED", "Caps", "format_rate", "parse_rate"]
-
 LINE_BYTES = 1.1
 """The bytes on the line for each byte of a stream, which allows for headers, acknowledgements and the DHT."""
 

@@ -17,9 +17,9 @@ from atoll.protocol.base.disk import REFUSED
 from atoll.protocol.base.errors import Fault, PeerMisbehaved, ResourceError, StateError, TransportError
 from atoll.protocol.rules.commits import check_child, number_of
 from atoll.protocol.rules.position import Position
-from atoll.protocol.sync.fetcher import Plan, Step
+from atoll.protocol.sync.client import Declined
 from atoll.protocol.sync.forks import averages, last_with_effect, lost_between, place_in, way_down
-from atoll.protocol.sync.server import Declined
+from atoll.protocol.sync.plan import Plan, Step
 from atoll.protocol.wire.messages import Body, Head, better, hash_of
 from atoll.protocol.wire.transport import PeerId
 
@@ -27,9 +27,7 @@ from .commits.apply_commit import CommitApplier
 from .commits.commit_inbox import CommitInbox
 from .commits.recent_commits import RecentCommits
 from .heads.head_tracker import HeadTracker
-from .plan_download import MAX_DONORS as MAX_DONORS
-from .plan_download import Overruled, PlanDownload, having
-from .plan_download import T as T  # a released name
+from .plan_download import MAX_DONORS, Overruled, PlanDownload, having
 from .rounds.round_runner import RoundRunner
 from .shared.context import Context
 from .shared.past_rosters import RECENT

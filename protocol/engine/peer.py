@@ -29,8 +29,8 @@ from atoll.protocol.membership.bandwidth import Rates
 from atoll.protocol.membership.clock_skew import ClockWatch
 from atoll.protocol.membership.directory import Directory
 from atoll.protocol.membership.messenger import Messenger, message_limit
-from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.position import Position
 from atoll.protocol.storage.store import LOST, Store
 from atoll.protocol.sync.anchor_gossip import AnchorTracker
 from atoll.protocol.sync.fetcher import Fetcher

@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 
 from atoll.protocol.base import waits
 from atoll.protocol.base.errors import Fault, TransportError
-from atoll.protocol.sync.fetcher import Plan, Start, Step
-from atoll.protocol.sync.server import Declined
+from atoll.protocol.sync.client import Declined
+from atoll.protocol.sync.plan import Plan, Start, Step
 from atoll.protocol.wire.messages import Head
 from atoll.protocol.wire.transport import PeerId
 

@@ -64,8 +64,7 @@ from .ticket_exchange import (
 )
 from .ticket_file import TicketFile, TicketSaver
 from .ticket_guests import Guests
-from .ticket_refusals import REFUSAL_TEXTS, lapse_of, no_observers
-from .ticket_refusals import refusal_of as refusal_of
+from .ticket_refusals import REFUSAL_TEXTS, lapse_of, no_observers, refusal_of
 
 READ_ONLY = frozenset(
     {DHT_READ, "sync/1", "files/1", "watch/1", "anchor/1", "delegated-anchor/1", "archive/1", "clock/1", "dialback/1"}

@@ -12,8 +12,7 @@ import contextlib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
-from atoll.protocol.archive.restore_points import RestorePoints, ask_points, segments
-from atoll.protocol.archive.restore_points import describe_ranges as describe_ranges
+from atoll.protocol.archive.restore_points import RestorePoints, ask_points, describe_ranges, segments
 from atoll.protocol.base.errors import NetworkError, TransportError, UsageError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase

@@ -16,14 +16,15 @@ from atoll.protocol.base.errors import CheckpointError, TransportError
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.pipeline.network import ScopedTransport
-from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.position import Position
 from atoll.protocol.storage.checkpoints import blank_state, digest_of
 from atoll.protocol.storage.partial_checkpoints import remove_up_to
 from atoll.protocol.storage.store import Store
 from atoll.protocol.sync.client import ask
-from atoll.protocol.sync.fetcher import Fetcher, Start
+from atoll.protocol.sync.fetcher import Fetcher
 from atoll.protocol.sync.messages import Data, GetHashes
+from atoll.protocol.sync.plan import Start
 from atoll.protocol.sync.server import StateServer
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import Head

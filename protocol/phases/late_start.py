@@ -16,8 +16,9 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.storage.store import Store
 from atoll.protocol.sync.anchor_gossip import AnchorTracker, BringDelegated
 from atoll.protocol.sync.client import Declined, ask
-from atoll.protocol.sync.fetcher import Fetcher, Plan
+from atoll.protocol.sync.fetcher import Fetcher
 from atoll.protocol.sync.messages import GetHeads, Heads
+from atoll.protocol.sync.plan import Plan
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.transport import PeerId, Transport
 

@@ -16,7 +16,7 @@ from atoll.protocol.base.errors import AtollError, PeerMisbehaved, TransportErro
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.sync.planner import position_before
+from atoll.protocol.sync.log_reader import position_before
 from atoll.protocol.wire.messages import Body, Head, hash_of
 from atoll.protocol.wire.transition import Base
 from atoll.protocol.wire.transport import Transport

@@ -16,7 +16,8 @@ from typing import Annotated
 
 import msgspec
 
-from atoll.protocol.averaging.island import Island, Progress, Run, Snapshot
+from atoll.protocol.averaging.island import Island, Progress, Run
+from atoll.protocol.averaging.snapshot import Snapshot
 from atoll.protocol.base.aio import Wakeup
 from atoll.protocol.diloco.overlap import left
 from atoll.protocol.rules.manifest import StageManifest

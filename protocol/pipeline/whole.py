@@ -9,8 +9,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from atoll.protocol.base.vectors import Vectors
-from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.position import Position
 
 KEPT = 3
 """The outer steps of one stage that wait for the other stages. Lanes keep the stages closer together than that."""

@@ -34,7 +34,7 @@ from atoll.protocol.diloco.radial import NORM_BYTES, outsized, read
 from atoll.protocol.wire.messages import MAX_HELPERS, Body, Helper, Member
 
 from .attestation import OVERHEAD, Attestation, Mark, detach, idleness
-from .commits import members_in
+from .counting.contributions import members_in
 
 VERSION = 1
 WITH_NORMS = 2

@@ -38,19 +38,14 @@ from atoll.protocol.wire.transport import PeerId
 
 from .allotments import allot, cursor_after, epoch_units
 from .counting.budget import outer_step_after
-from .counting.contributions import averaged_of as averaged_of
-from .counting.contributions import averaged_tokens as averaged_tokens
-from .counting.contributions import bitmap as bitmap
-from .counting.contributions import contributed as contributed
-from .counting.contributions import members_in as members_in
+from .counting.contributions import averaged_tokens, members_in
 from .counting.lease_accounts import LeaseAccounts
 from .counting.work import credited, work_of
 from .deadline import deadline_seconds
 from .group_share import groups_after, groups_before, groups_of
 from .manifest import Manifest
 from .pace import check_pace
-from .position import START as START
-from .position import Position as Position
+from .position import Position
 from .round_slots import reach, slot_of
 from .statements import has_valid_statement
 from .versions import COUNTED_WEIGHT_PROTOCOL

@@ -36,9 +36,6 @@ from atoll.protocol.wire.transition import Base
 from atoll.protocol.wire.transport import PeerId
 
 from .manifest_checks import (
-    MAX_FRAGMENTS,
-    MAX_NORMS,
-    SIGNING,
     check_audits,
     check_combinations,
     check_fragments,
@@ -46,90 +43,21 @@ from .manifest_checks import (
     check_tensors,
 )
 from .manifest_file import (
-    AUTO,
-    BRIEF,
-    DRAFT_HEADING,
-    HEADING,
     MAX_MANIFEST,
     automatic,
     read_manifest_file,
     read_toml,
     render_toml,
 )
-from .manifest_sections import (
-    MAX_KEYS,
-    MAX_LAYERS,
-    MAX_PEERS,
-    MAX_SAFE_INTEGER,
-    MAX_TENSORS,
-    MAX_TEXT,
-    AccessSection,
-    BudgetSection,
-    CodecSection,
-    Columns,
-    Count,
-    Layers,
-    Numbers,
-    OuterSection,
-    RoundSection,
-    Scalar,
-    Scalars,
-    StateSection,
-    Strings,
-    Table,
-    rounds_in_flight,
-)
 from .position import START, Position
 from .stages import StageSchedule, check_stages, model_digest, stage_folder, stage_run_id, stage_tables
-from .tables.canonical_form import LATER, OPTIONAL, manifest_bytes, written_fields
-from .tables.defaults import SUGGESTED, fill_in, suggested_chunk, with_version
+from .tables.canonical_form import manifest_bytes, written_fields
+from .tables.defaults import SUGGESTED, fill_in, with_version
 from .tables.settings import Settings
-from .versions import NEWEST_PROTOCOL, PROTOCOL, check_version, lowest_version
-
-__all__ = [
-    "AUTO",
-    "BRIEF",
-    "DRAFT_HEADING",
-    "HEADING",
-    "LATER",
-    "MAX_FRAGMENTS",
-    "MAX_KEYS",
-    "MAX_LAYERS",
-    "MAX_MANIFEST",
-    "MAX_NORMS",
-    "MAX_PEERS",
-    "MAX_SAFE_INTEGER",
-    "MAX_TENSORS",
-    "MAX_TEXT",
-    "NEWEST_PROTOCOL",
-    "OPTIONAL",
-    "PROTOCOL",
-    "SIGNING",
-    "AccessSection",
-    "BudgetSection",
-    "CodecSection",
-    "Columns",
-    "Count",
-    "Layers",
-    "Manifest",
-    "Numbers",
-    "OuterSection",
-    "RoundSection",
-    "Scalar",
-    "Scalars",
-    "StageManifest",
-    "StateSection",
-    "Strings",
-    "Table",
-    "automatic",
-    "explain",
-    "manifest_bytes",
-    "read_manifest_file",
-    "read_toml",
-    "rounds_in_flight",
-    "suggested_chunk",
-    "with_version",
-]
+from .tables.values import (
+    Scalar,
+)
+from .versions import check_version, lowest_version
 
 
 class Manifest(Settings):

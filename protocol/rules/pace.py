@@ -20,11 +20,7 @@ from typing import NamedTuple
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.wire.messages import Partition, Roster
 
-from .cost import DIRECT, Routes, link_seconds
-from .cost import Link as Link
-from .cost import Load as Load
-from .cost import completed as completed
-from .cost import ideal_time as ideal_time
+from .cost import DIRECT, Link, Load, Routes, completed, ideal_time, link_seconds
 from .deadline import SLOWEST
 from .manifest import Manifest
 

@@ -18,7 +18,9 @@ from pydantic import BeforeValidator, Field, model_validator
 from atoll.protocol.diloco.round_schedule import Schedule, Told
 
 from .field_marks import Fixed, Since, Written
-from .manifest_sections import Columns, RoundSection, Section, StateSection
+from .tables.round_section import RoundSection
+from .tables.state_section import StateSection
+from .tables.values import Columns, Section
 
 MAX_STAGES = 64
 MAX_FRAME_VALUES = 1 << 28

@@ -9,19 +9,17 @@ from atoll.protocol.codecs import CODECS
 
 from .field_marks import Since, marked
 from .inner_optimizers import INNER_OPTIMIZERS
-from .manifest_sections import (
-    AccessSection,
-    AuditSection,
-    BudgetSection,
-    CodecSection,
-    OuterSection,
-    RoundSection,
-    Section,
-    StateSection,
-    TuningSection,
-)
 from .schedules import SCHEDULES
 from .stages import StagesSection
+from .tables.access_section import AccessSection
+from .tables.audit_section import AuditSection
+from .tables.budget_section import BudgetSection
+from .tables.codec_section import CodecSection
+from .tables.outer_section import OuterSection
+from .tables.round_section import RoundSection
+from .tables.state_section import StateSection
+from .tables.tuning_section import TuningSection
+from .tables.values import Section
 
 PROTOCOL = 1
 """The protocol version of a manifest that uses no newer feature, so that every release of atoll can join its run."""

@@ -15,7 +15,8 @@ from typing import Any, Literal, get_args
 
 from atoll.protocol.base.errors import SimulationError
 
-from .network import SimHost, SimNetwork
+from .host import SimHost
+from .network import SimNetwork
 
 Kind = Literal["crash", "power", "freeze", "isolate", "deaf", "mute", "cut", "slow", "clock"]
 

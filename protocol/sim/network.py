@@ -43,8 +43,6 @@ from .scale import UNSCALED, Scale
 from .stream import SimStream, Wire, WireObserver
 from .trace import Trace
 
-__all__ = ["EPOCH", "Cut", "SimHost", "SimNetwork", "SimTransport"]
-
 T = TypeVar("T")
 
 MIB = 1 << 20

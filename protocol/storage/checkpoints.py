@@ -29,7 +29,7 @@ from atoll.protocol.base.errors import AtollError, CheckpointError, DiskFull, Pe
 from atoll.protocol.base.vectors import Vectors, pieces
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.diloco.layout import ChunkLayout
-from atoll.protocol.rules.commits import Position
+from atoll.protocol.rules.position import Position
 from atoll.protocol.wire.cursor import Cursor
 from atoll.protocol.wire.messages import Group, Head, encode
 

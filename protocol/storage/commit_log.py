@@ -25,7 +25,8 @@ from blake3 import blake3
 
 from atoll.protocol.base.disk import Buffer, Disk, MemoryDisk
 from atoll.protocol.base.errors import AtollError, CheckpointError, PeerMisbehaved
-from atoll.protocol.rules.commits import Position, position_of
+from atoll.protocol.rules.commits import position_of
+from atoll.protocol.rules.position import Position
 from atoll.protocol.wire.messages import MAX_CHUNKS, Commit, Head, decode, encode, hash_of
 
 MAGIC = b"ATLLOG1\n"

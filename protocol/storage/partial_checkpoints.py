@@ -13,7 +13,7 @@ from blake3 import blake3
 
 from atoll.protocol.base.disk import Buffer, Disk
 from atoll.protocol.diloco.layout import ChunkLayout
-from atoll.protocol.rules.commits import Position
+from atoll.protocol.rules.position import Position
 
 from .checkpoints import INCOMING, Checkpoint, Checkpoints, Meta, blob_span, read_blob, split, stem_of, write_blob
 

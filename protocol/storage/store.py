@@ -39,7 +39,7 @@ from atoll.protocol.base.vectors import Vectors
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.allotments import cursor_after
-from atoll.protocol.rules.commits import START, Position
+from atoll.protocol.rules.position import START, Position
 from atoll.protocol.wire.cursor import leased_at
 from atoll.protocol.wire.messages import GENESIS, NO_DIGEST, Body, Commit, Head, better, decode, encode, hash_of
 

@@ -19,7 +19,8 @@ from atoll.protocol.base.errors import (
 )
 from atoll.protocol.base.printable import printable
 from atoll.protocol.membership.first_claim import show_first_claim
-from atoll.protocol.rules.manifest import MAX_MANIFEST, Manifest
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.manifest_file import MAX_MANIFEST
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.messages import decode, encode
 from atoll.protocol.wire.transport import PeerId, Stream, Transport

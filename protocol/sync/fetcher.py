@@ -33,29 +33,13 @@ from atoll.protocol.wire.messages import (
 from atoll.protocol.wire.transport import PeerId, Transport
 
 from .anchor_gossip import AnchorTracker
-from .download import RETRIES, RETRIES_OF_A_JOINER, STEAL_AFTER, Downloader, DownloadItem
-from .log_reader import LINEAGE_RATE, MAX_LOG, WAY
+from .download import Downloader, DownloadItem
 from .messages import (
     GetBlob,
     GetChunk,
 )
-from .plan import Plan, Start, Step
-from .planner import Differs, Planner
-
-__all__ = [
-    "LINEAGE_RATE",
-    "MAX_LOG",
-    "RETRIES",
-    "RETRIES_OF_A_JOINER",
-    "STEAL_AFTER",
-    "WAY",
-    "Blobs",
-    "Differs",
-    "Fetcher",
-    "Plan",
-    "Start",
-    "Step",
-]
+from .plan import Plan, Start
+from .planner import Planner
 
 
 class Blobs(Protocol):

@@ -25,9 +25,7 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.wire.messages import Natural
 
 from .files import Hasher
-from .locations import SCHEME as SCHEME
-from .locations import SEPARATOR as SEPARATOR
-from .locations import check_located
+from .locations import SCHEME, SEPARATOR, check_located
 
 MAX_LIST = 1 << 27
 """Bytes in the largest file list."""

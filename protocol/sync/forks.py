@@ -6,12 +6,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from atoll.protocol.diloco.layout import ChunkLayout
-from atoll.protocol.rules.commits import averaged_of, members_in, number_of
+from atoll.protocol.rules.commits import number_of
+from atoll.protocol.rules.counting.contributions import averaged_of, members_in
 from atoll.protocol.rules.position import Position
 from atoll.protocol.wire.messages import Body, Commit, Head
 from atoll.protocol.wire.transport import PeerId
 
-from .fetcher import Plan
+from .plan import Plan
 
 
 class Lost(NamedTuple):

@@ -12,18 +12,11 @@ from collections.abc import Sequence
 from atoll.protocol.base.errors import PeerMisbehaved, PeerSlow
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.allotments import cursor_before
-from atoll.protocol.rules.commits import (
-    Position,
-    check_body,
-    check_child,
-    parent_of,
-    position_of,
-    rank_before,
-    verify_commit,
-)
+from atoll.protocol.rules.commits import check_body, check_child, parent_of, position_of, rank_before, verify_commit
 from atoll.protocol.rules.counting.work import credited
 from atoll.protocol.rules.group_share import groups_before
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.position import Position
 from atoll.protocol.storage.anchor_proofs import MAX_LINEAGE, MAX_LINEAGE_BYTES
 from atoll.protocol.wire.anchor import Anchor
 from atoll.protocol.wire.cursor import MAX_CURSOR_BYTES

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from atoll.protocol.rules.commits import Position
+from atoll.protocol.rules.position import Position
 from atoll.protocol.wire.messages import Commit, Head
 from atoll.protocol.wire.transport import PeerId
 

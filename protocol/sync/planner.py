@@ -26,22 +26,9 @@ from atoll.protocol.wire.transport import PeerId, Transport
 from .anchor_gossip import AnchorTracker
 from .client import Declined, ask
 from .head_poll import HeadPoll
-from .log_reader import HASH_BYTES, LINEAGE_RATE, MAX_LOG, WAY, LogReader, commit_limit, position_before
+from .log_reader import HASH_BYTES, LogReader, position_before
 from .messages import Data, GetHashes, GetHeads, Heads
 from .plan import Plan, Start, Step
-
-__all__ = [
-    "LINEAGE_RATE",
-    "MAX_LOG",
-    "WAY",
-    "Differs",
-    "Plan",
-    "Planner",
-    "Start",
-    "Step",
-    "commit_limit",
-    "position_before",
-]
 
 
 class Differs(PeerMisbehaved):

@@ -27,10 +27,8 @@ from atoll.protocol.wire.messages import NO_DIGEST, Head, decode, encode
 from atoll.protocol.wire.requests import answer_over
 from atoll.protocol.wire.transport import PeerId, Stream, Transport
 
-from .client import SLOWEST, Declined, T, ask, expect, fetch_manifest, manifest_of, receive_response, send_request
 from .initial_state import InitialOffer
 from .messages import (
-    ENVELOPE,
     MANIFEST_PROTOCOL,
     MAX_HELD,
     PAGE_BYTES,
@@ -56,46 +54,6 @@ from .messages import (
 )
 
 # Includes the messages and the client functions, which are part of this module's public interface.
-__all__ = [
-    "ENVELOPE",
-    "MANIFEST_PROTOCOL",
-    "MAX_HELD",
-    "PAGE_BYTES",
-    "PAGE_COMMITS",
-    "PROTOCOL",
-    "REQUEST_LIMIT",
-    "SLOWEST",
-    "Bodies",
-    "Chain",
-    "Data",
-    "Declined",
-    "GetBlob",
-    "GetChain",
-    "GetChunk",
-    "GetHashes",
-    "GetHeads",
-    "GetLineage",
-    "GetManifest",
-    "Heads",
-    "InUse",
-    "Limits",
-    "Missing",
-    "Refused",
-    "Request",
-    "Response",
-    "Source",
-    "StateServer",
-    "T",
-    "Wait",
-    "ask",
-    "expect",
-    "fetch_manifest",
-    "manifest_handler",
-    "manifest_of",
-    "receive_response",
-    "send_request",
-    "serve_manifest",
-]
 
 
 class Source(Protocol):

@@ -6,7 +6,7 @@ that API are imported on first use, so ``import atoll`` does not load PyTorch.
 
 import os as _os
 
-from . import _moved, hub_code, torch_kernels
+from . import hub_code, torch_kernels
 
 TYPE_CHECKING = False  # Type checkers treat this name as true, and the command line starts without importing typing.
 if TYPE_CHECKING:
@@ -55,7 +55,6 @@ if not TYPE_CHECKING:
         return sorted({*globals(), *_EXPORTS})
 
 
-_moved.install()
 if hub_code.is_starting_child():
     hub_code.forbid()
     torch_kernels.use_built_in()

@@ -15,7 +15,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from atoll.node.models import export as checkpoint
-from atoll.node.models.config import DataConfig, ModelConfig
+from atoll.node.models.config import ModelConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.tensor_specs import tensor_specs
 from atoll.node.monitor.events import Event
 from atoll.protocol.averaging.replica import Replica
@@ -24,8 +25,11 @@ from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.diloco.initial_weights import theta0
 from atoll.protocol.rules.averaged_chunk import hash_chunk
-from atoll.protocol.rules.commits import START, check_child, contributed, verify_commit
-from atoll.protocol.rules.manifest import Manifest, RoundSection
+from atoll.protocol.rules.commits import check_child, verify_commit
+from atoll.protocol.rules.counting.contributions import contributed
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.position import START
+from atoll.protocol.rules.tables.round_section import RoundSection
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import Commit, hash_of
 

@@ -21,7 +21,7 @@ from blake3 import blake3
 
 from atoll import node, protocol
 from atoll.early import INTERRUPTED
-from atoll.node.islands.trainer.child import die_with_parent
+from atoll.protocol.base.child_process import die_with_parent
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.codecs import kernels

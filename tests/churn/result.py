@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from atoll.protocol.rules.commits import contributed
+from atoll.protocol.rules.counting.contributions import contributed
 
 from ..simulated.accounts import SAMPLE_EVERY, Accounts
 from ..simulated.ideal import Progress

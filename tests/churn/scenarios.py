@@ -11,8 +11,8 @@ from typing import Any
 
 from atoll.node.organiser.drafts.new_draft import make_draft
 from atoll.node.planning.machines import GPUS, Machine
+from atoll.node.planning.needs import needs_of
 from atoll.node.planning.planner import Plan, PlanOptions, plan_for_host
-from atoll.node.planning.prediction import needs_of
 from atoll.protocol.base.rates import Caps
 from atoll.protocol.rules.manifest import Manifest
 

@@ -8,7 +8,7 @@ from dataclasses import asdict
 from typing import Any
 
 from atoll.node.organiser.drafts.scaling import default_quorum
-from atoll.protocol.rules.manifest import rounds_in_flight
+from atoll.protocol.rules.tables.round_section import rounds_in_flight
 
 from ..simulated import sizes
 from ..simulated.liars import EVASIONS, LIES, RIDES

@@ -12,7 +12,8 @@ from atoll.node.data.samples import Rehearsed
 from atoll.node.islands.encoding import selftest
 from atoll.node.islands.encoding.activations import ActivationCodec
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+from atoll.node.models.config import InnerConfig, ModelConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.huggingface import hf_loading
 from atoll.node.runtime.checks import benchmark
 from atoll.node.training.evaluate import Evaluator

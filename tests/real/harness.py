@@ -24,8 +24,9 @@ from typing import Any, TypeVar
 
 from bench.support.network import enter
 
-from atoll.node.monitor.events import EVENT_FILE, Event, EventTail
+from atoll.node.monitor.events import Event, EventTail
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
+from atoll.protocol.base.event_log import EVENT_FILE
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.locations import location_of
 from atoll.protocol.wire.identity import Ed25519Signer

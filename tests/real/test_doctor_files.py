@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 from atoll.__main__ import run
-from atoll.bootstrap.entry import BootstrapOptions, load_run, run_bootstrap
+from atoll.bootstrap.entry import run_bootstrap
+from atoll.bootstrap.options import BootstrapOptions, load_run
 from atoll.node.hosting.folder import HostFolder
 from atoll.node.hosting.second import copy_run
 from atoll.node.islands.device_survey import Survey

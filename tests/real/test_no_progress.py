@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from atoll.node.monitor.console import describe
+from atoll.node.monitor.event_lines import describe
 from atoll.node.monitor.health import check_health
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 

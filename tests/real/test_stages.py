@@ -13,12 +13,14 @@ import pytest
 from atoll.node.data import pinning
 from atoll.node.data.loader import open_samples
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import DataConfig
-from atoll.node.organiser.drafts.manifest_draft import Tables, new_manifest
+from atoll.node.models.data_config import DataConfig
+from atoll.node.organiser.drafts.given import Tables
+from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.organiser.exports.saved_weights import read_weights
 from atoll.node.training.learner import Learner
-from atoll.protocol.averaging.island import Island, Progress, Snapshot
+from atoll.protocol.averaging.island import Island, Progress
 from atoll.protocol.averaging.replica import Replica
+from atoll.protocol.averaging.snapshot import Snapshot
 from atoll.protocol.base.disk import MemoryDisk
 from atoll.protocol.base.errors import CheckpointError
 from atoll.protocol.codecs import get_codec

@@ -213,7 +213,7 @@ def fields_of(case):
 def _drafted(case):
     from atoll.__main__ import run
     from atoll.node.organiser.manifest_draft import read_draft
-    from atoll.protocol.rules.manifest import automatic
+    from atoll.protocol.rules.manifest_file import automatic
 
     words = case.replace("plan ", f"plan {SEARCHED} ", 1).split()
     if "protocol" not in case:

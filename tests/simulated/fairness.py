@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from atoll.protocol.rules.commits import contributed
+from atoll.protocol.rules.counting.contributions import contributed
 from atoll.protocol.wire.messages import hash_of
 
 from .time_ledger import allowed_tokens

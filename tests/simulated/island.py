@@ -13,7 +13,8 @@ import numpy as np
 
 from atoll.node.islands.trainer.supervisor import FREEZE_STEPS, FREEZE_TIMEOUT
 from atoll.node.islands.trainer.watchdog import LIMIT_IN_STEPS, SLACK
-from atoll.protocol.averaging.island import Island, Progress, Run, Snapshot
+from atoll.protocol.averaging.island import Island, Progress, Run
+from atoll.protocol.averaging.snapshot import Snapshot
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.diloco.overlap import left, move
 from atoll.protocol.wire.messages import Span

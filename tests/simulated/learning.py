@@ -13,7 +13,7 @@ from atoll.node.data.loader import open_samples
 from atoll.node.data.samples import Batch
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.files import looking_in
-from atoll.node.organiser.drafts.manifest_draft import Tables
+from atoll.node.organiser.drafts.given import Tables
 from atoll.node.organiser.drafts.new_draft import DraftOptions, write_draft
 from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.organiser.drafts.signing import sign_draft

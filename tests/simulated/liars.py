@@ -30,7 +30,7 @@ from atoll.protocol.phases.disks import FolderDisks
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.attestation import inputs_digest
 from atoll.protocol.rules.averaged_chunk import pack
-from atoll.protocol.rules.commits import averaged_of, bitmap
+from atoll.protocol.rules.counting.contributions import averaged_of, bitmap
 from atoll.protocol.rules.offenders import free_riders, free_riders_in, judged_of, standings
 from atoll.protocol.wire.control_messages import Doubt
 from atoll.protocol.wire.identity import FastSigner

@@ -13,7 +13,7 @@ from statistics import median, median_high, median_low
 
 import numpy as np
 
-from atoll.protocol.rules.commits import members_in
+from atoll.protocol.rules.counting.contributions import members_in
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Body, decode
 from atoll.protocol.wire.ticket import Badge

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, TypeVar
 
-from atoll.protocol.sim.network import Cut, SimHost, SimNetwork, _names
+from atoll.protocol.sim.host import SimHost
+from atoll.protocol.sim.network import Cut, SimNetwork, _names
 
 from .bound import Fault
 

@@ -13,8 +13,8 @@ import numpy as np
 
 from atoll.protocol.averaging.contribution import Witnesses
 from atoll.protocol.averaging.in_flight import Flight
-from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.averaging.round import Round
+from atoll.protocol.averaging.snapshot import Snapshot
 from atoll.protocol.base.disk import MemoryDisk
 from atoll.protocol.base.errors import TicketRefused
 from atoll.protocol.base.rates import Caps
@@ -24,10 +24,10 @@ from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.diloco.lowrank import Factors, LowRankLayout
 from atoll.protocol.diloco.overlap import left
 from atoll.protocol.engine.peer import Peer
-from atoll.protocol.rules.commits import contributed, members_in
+from atoll.protocol.rules.counting.contributions import contributed, members_in
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sim.host import SimHost, SimTransport
 from atoll.protocol.sim.loop import DEAD
-from atoll.protocol.sim.network import SimHost, SimTransport
 from atoll.protocol.sim.scale import UNSCALED, Scale
 from atoll.protocol.storage.store import RUN_FILE, Store
 from atoll.protocol.sync.server import Limits

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from statistics import median_high
 from typing import Any
 
-from atoll.protocol.rules.commits import contributed
+from atoll.protocol.rules.counting.contributions import contributed
 from atoll.protocol.wire.messages import hash_of
 
 from .merged import speeds

@@ -9,7 +9,7 @@ from atoll.node.data.formats.examples import Example
 from atoll.node.data.tokens.packing import NO_LOSS, Encoder
 from atoll.node.data.tokens.tokenizer import load_tokenizer
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import DataConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.presets import TOKENIZER
 from atoll.node.organiser.exports.saved_weights import read_weights
 

@@ -6,7 +6,8 @@ import time
 from types import SimpleNamespace
 
 from atoll.node.islands.trainer.lease_gate import LeaseGate
-from atoll.node.models.config import DataConfig, read_model_table
+from atoll.node.models.config import read_model_table
+from atoll.node.models.data_config import DataConfig
 from atoll.node.runtime.fetching.data_feed import open_feed
 from atoll.protocol.rules.allotments import allot, epoch_units
 from atoll.protocol.rules.commits import grant_leases

@@ -10,7 +10,7 @@ import torch
 
 from atoll.node.islands.encoding.activations import ActivationCodec
 from atoll.node.models.catalog import spec_of
-from atoll.node.training.optim import progress_of_run
+from atoll.node.training.schedule import progress_of_run
 from atoll.node.training.stage_learner import StageLearner
 from atoll.protocol.base.errors import Overflow
 from atoll.protocol.pipeline.compute import StepShape

@@ -11,10 +11,12 @@ from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.averaged_chunk import hash_chunk, pack
-from atoll.protocol.rules.commits import START, Position, bitmap, make_body, position_of
+from atoll.protocol.rules.commits import make_body, position_of
+from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.rules.load_balancing import split_parts
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.position import START, Position
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import ChunkEntry, Commit, Member, Roster, Vote, hash_of, vote_bytes
 from atoll.protocol.wire.transport import PeerId

@@ -18,8 +18,10 @@ from atoll.protocol.averaging.roster_builder import Calling, Shown, make_roster
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.rules.averaged_chunk import hash_chunk, pack, unpack
-from atoll.protocol.rules.commits import START, Position, bitmap, make_body, position_of, verify_commit
+from atoll.protocol.rules.commits import make_body, position_of, verify_commit
+from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.position import START, Position
 from atoll.protocol.wire.anchor import Anchor, seal_anchor
 from atoll.protocol.wire.control_messages import Ballot, Control
 from atoll.protocol.wire.identity import Ed25519Signer

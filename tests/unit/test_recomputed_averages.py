@@ -14,7 +14,7 @@ import pytest
 
 from atoll.node.runtime.contribution_log import AVERAGED, RECORD, SENT, Contributions, read
 from atoll.protocol.rules.averaged_chunk import hash_chunk
-from atoll.protocol.rules.commits import bitmap
+from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.wire.messages import ChunkEntry, Commit, hash_of
 
 from ..recomputed_averages import Found, Means

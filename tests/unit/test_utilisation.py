@@ -11,7 +11,7 @@ from typing import Any, cast
 import pytest
 from bench import utilisation
 
-from atoll.node.runtime.daemon import UseOfTime
+from atoll.node.runtime.duties.progress import UseOfTime
 from atoll.protocol.engine.peer import Peer
 
 pytestmark = pytest.mark.slow

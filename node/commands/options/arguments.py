@@ -11,10 +11,8 @@ import typer
 
 from atoll.node.monitor.command_warnings import print_warning, with_warnings
 from atoll.node.monitor.console import LogStyle
-from atoll.node.runtime.joining import DEFAULT_LISTEN, LOCAL_LISTEN, read_address, run_state, where_to_listen  # noqa: F401
 from atoll.node.runtime.options import Encode, Offload
-from atoll.options import JsonOption as JsonOption
-from atoll.options import ListenOption, StateOption, monitoring_option, network_option, option  # noqa: F401
+from atoll.options import monitoring_option, network_option, option
 from atoll.protocol.base.errors import UsageError
 
 device_option = partial(option, env=True, group="Device and memory")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import typer
 
-from atoll.node.organiser.drafts.spellings import as_count
+from atoll.protocol.base.units import as_count
 
 LARGEST = 2**53
 

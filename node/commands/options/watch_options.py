@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated
 
-from atoll.options import HttpOption, monitoring_option  # noqa: F401 - re-exported
+from atoll.options import monitoring_option
 
 SwarmHttpOption = Annotated[
     str,

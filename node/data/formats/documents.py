@@ -24,8 +24,7 @@ from atoll.protocol.base.printable import printable
 
 from .answers import as_instruction, choose_with_answers, may_hide_answers
 from .characters import lower
-from .columns import KNOWN, cells_of, choose_columns, is_examples, looks_like_prose
-from .columns import NoTextColumn as NoTextColumn
+from .columns import KNOWN, NoTextColumn, cells_of, choose_columns, is_examples, looks_like_prose
 from .conversations import is_empty, is_turns
 from .examples import Example, example_of, list_unused
 from .literals import count_spelled

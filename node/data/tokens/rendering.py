@@ -22,7 +22,7 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 from ..formats.characters import WORD, with_fixed_repr
 from ..formats.conversations import MADE_ID, REASONING_KEYS, Turn
 from ..formats.examples import shared_length
-from .templates import Rendered, Span
+from .template_pool import Rendered, Span
 
 TODAY = datetime.datetime(2025, 1, 1)
 """The date that templates see. The real date would give each node other tokens."""

@@ -21,10 +21,7 @@ from ..formats.conversations import Turn
 from ..formats.examples import Example
 from ..formats.report import LeftOut, Report
 from . import plain_template
-from .template_pool import Rendered as Rendered
-from .template_pool import Request as Request
-from .template_pool import Span as Span
-from .template_pool import TemplatePool
+from .template_pool import Rendered, Request, Span, TemplatePool
 from .tokenizer import PretrainedTokenizer, Tokenizer
 
 MAX_SECONDS = 60.0

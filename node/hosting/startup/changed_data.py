@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from atoll.node.data.converted_files import locate_copy, original_names
-from atoll.node.models.config import DataConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.organiser.drafts.data_checks import privacy_warnings, sharing_notes
 from atoll.protocol.base.errors import DataChanged, DataError

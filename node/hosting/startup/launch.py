@@ -10,7 +10,7 @@ from pathlib import Path
 
 from atoll.monitoring.attendance.record import RunDate
 from atoll.monitoring.compute.server_traffic import ServerLimits, read_limits
-from atoll.node.models.config import DataConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.organiser.exports.hub_upload import check_upload
 from atoll.protocol.rules.manifest import Manifest

@@ -8,7 +8,7 @@ from dataclasses import replace
 from atoll.monitoring.options import WatchOptions
 from atoll.monitoring.results.epochs import write_epoch
 from atoll.node.hub.writing import PublicRepository
-from atoll.node.models.config import DataConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.module_config import is_module
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.node.organiser.drafts.data_checks import epoch_limit, epoch_of

@@ -15,6 +15,7 @@ from atoll.protocol.base.errors import NetworkError, UsageError
 from atoll.protocol.libp2p.nat.forwarding import peer_ports
 from atoll.protocol.libp2p.streams.rate_options import read_caps, read_relay_rate
 from atoll.protocol.wire.address import Multiaddr, announce_addresses
+from atoll.protocol.wire.local_address import from_here
 from atoll.protocol.wire.transport import PeerId
 
 from .. import HTTP_PORT, PORT, licensing, publishing
@@ -22,7 +23,7 @@ from ..folder import HostFolder, Settings
 from ..foreign_ipv6 import warn_of_foreign_ipv6
 from ..home_router import ask_router, check_router
 from ..options import HostOptions, ServerOptions
-from ..reachability import check_public, free_ports, from_here, public_address
+from ..reachability import check_public, free_ports, public_address
 from ..tunnel import check_tunnel, tunnel_address
 
 WAYS = (

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from atoll.node.sizing.device import DEVICE_CODECS
 from atoll.protocol.averaging import device_encoder as protocol
-from atoll.protocol.averaging.island import Snapshot
+from atoll.protocol.averaging.snapshot import Snapshot
 from atoll.protocol.base.digest import BytesLike
 from atoll.protocol.base.disk import disk_error
 from atoll.protocol.base.errors import ConfigError, ResourceError

@@ -13,13 +13,13 @@ import msgspec
 from atoll.node.hub.access import cache_home, check_space
 from atoll.node.models.config import read_model_table
 from atoll.node.models.files import MissingFile, cache_errors, new_file, obtain, stored
-from atoll.protocol.base.errors import AtollError, NetworkError
+from atoll.protocol.base.errors import AtollError, NetworkError, error_named
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.libp2p.peers.names import NEXT_ADDRESS_AFTER
 
 from ..trainer.base_supervisor import Log
-from ..trainer.channel import Failed, error_named
+from ..trainer.channel import Failed
 from .local_ranks import LocalRanks, setups_of, working
 from .rendezvous import (
     HELLO_TIMEOUT,

@@ -14,11 +14,11 @@ from typing import Any
 
 import msgspec
 
-from atoll.node.models.config import DataConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.training.fallbacks import NO_PEER_TO_PEER, OVERFLOWS, Fallbacks
-from atoll.protocol.base.errors import AtollError
+from atoll.protocol.base.errors import AtollError, error_named
 
-from ..trainer.channel import Failed, Rank, Ready, error_named
+from ..trainer.channel import Failed, Rank, Ready
 from ..trainer.supervisor import Supervisor
 from ..trainer.watchdog import SLOWEST_COPY, CpuUsage, cpu_usage
 from .local_ranks import LocalRanks, setups_of, working

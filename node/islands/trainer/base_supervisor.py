@@ -19,7 +19,8 @@ from typing import Any, Literal
 
 from msgspec.structs import replace
 
-from atoll.node.models.config import DataConfig, InnerConfig
+from atoll.node.models.config import InnerConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.tensor_specs import ONE_THREAD_BELOW
 from atoll.node.training.fallbacks import TOO_LARGE_IN_FLOAT32
 from atoll.node.training.microbatch import NEVER

@@ -55,7 +55,8 @@ class BaseWorker:
     def _open_data(self) -> None:
         from atoll.node import data
         from atoll.node.data.loader import open_samples
-        from atoll.node.models.config import DataConfig, read_model_table
+        from atoll.node.models.config import read_model_table
+        from atoll.node.models.data_config import DataConfig
         from atoll.node.models.module_config import ModuleConfig
 
         setup, control = self.setup, self.control

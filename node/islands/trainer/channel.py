@@ -13,8 +13,6 @@ import msgspec
 
 from atoll.node.training.fallbacks import Fallbacks
 from atoll.node.training.options import DeviceOptions
-from atoll.protocol.base.child_process import line as line
-from atoll.protocol.base.errors import error_named as error_named
 from atoll.protocol.pipeline.compute import StepShape
 from atoll.protocol.rules.stages import Activations
 

@@ -18,7 +18,6 @@ from typing import Any
 
 from atoll.node.training.microbatch import out_of_memory
 from atoll.protocol.base.child_process import Parent, report
-from atoll.protocol.base.child_process import die_with_parent as die_with_parent
 from atoll.protocol.base.errors import AtollError, ResourceError
 from atoll.protocol.base.failed_imports import explain_failed_import
 from atoll.protocol.base.process_limits import use_huge_pages

@@ -13,12 +13,13 @@ from numpy.typing import NDArray
 
 from atoll.node.data.samples import Samples
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
+from atoll.node.models.config import InnerConfig, read_model_table
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.spec import ModelSpec
 from atoll.node.models.staged import StagedSpec
 from atoll.node.sizing.device import DoesNotFit, Fit
 from atoll.node.training.fitting import cap_allocator, fit_device
-from atoll.node.training.optim import progress_of_run
+from atoll.node.training.schedule import progress_of_run
 from atoll.node.training.stage_learner import StageLearner
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.pipeline.compute import StepShape

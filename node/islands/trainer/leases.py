@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from atoll.protocol.averaging.island import Snapshot
+from atoll.protocol.averaging.snapshot import Snapshot
 from atoll.protocol.diloco.overlap import left
 from atoll.protocol.wire.messages import Span
 

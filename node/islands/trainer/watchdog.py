@@ -14,7 +14,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import NamedTuple, TypeVar
 
-from atoll.node.models.config import DataConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.tensor_specs import longest
 from atoll.node.sizing.passes import SHORTEST
 

@@ -62,8 +62,8 @@ class Worker(BaseWorker):
 
     def __init__(self, setup: Setup, control: socket.socket, inbox: queue.SimpleQueue[ToChild]) -> None:
         super().__init__(setup, control)
-        from atoll.node.training.optim import rate
         from atoll.node.training.passes.background import BackgroundTrial
+        from atoll.node.training.schedule import rate
 
         from ..encoding.device_replica import side_stream
 

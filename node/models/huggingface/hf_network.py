@@ -17,13 +17,11 @@ from ..device_batch import DeviceBatch, select
 from ..isolation import is_isolating
 from ..network import Balancing, ChunkedHead, NextLogits, Outputs, chunk_rows, groups_cost_memory, linear_head, views_of
 from .balancing import balancing_losses, has_balancing_loss
-from .hf_loading import embedding_names as embedding_names
-from .hf_loading import empty_model as empty_model
-from .hf_loading import load_pretrained as load_pretrained
-from .hf_loading import max_context as max_context
-from .hf_loading import trained_parameters as trained_parameters
-from .hf_loading import unsuitable_transformers
-from .hf_loading import write_random_weights as write_random_weights
+from .hf_loading import (
+    max_context,
+    trained_parameters,
+    unsuitable_transformers,
+)
 from .token_rows import CHANGES
 
 

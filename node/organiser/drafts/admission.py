@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from atoll.protocol.base.errors import StateError, UsageError
-from atoll.protocol.rules.manifest import AUTO, Manifest
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.manifest_file import AUTO
 from atoll.protocol.sync.files import files_beside
 from atoll.protocol.watch.link_files import PreparedLink
 from atoll.protocol.wire.identity import load_identity

@@ -18,7 +18,7 @@ from atoll.node.data.mixing.advice import mixing_warnings, validation_lines, val
 from atoll.node.data.mixing.traffic import DataCost, affordable_mix_mb
 from atoll.node.data.mixture import Epoch, Mixture
 from atoll.node.data.pinning import as_list, old_faults, read_pinned, repeat_warnings, survey_of
-from atoll.node.data.schedule import MANY_EPOCHS as MANY_EPOCHS
+from atoll.node.data.schedule import MANY_EPOCHS
 from atoll.node.data.selection import local_candidates
 from atoll.node.data.shards import schedule_for, schedule_of
 from atoll.node.data.shared_exports import conversion_notes, export_warnings
@@ -27,8 +27,8 @@ from atoll.node.data.tokens.templates import pin_template, with_needed_template
 from atoll.node.data.tokens.tokenizer import load_tokenizer
 from atoll.node.data.units import Units
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import AnyModelConfig, DataConfig, InnerConfig, read_model_table
-from atoll.node.models.data_config import MIX_MB, parse_weights
+from atoll.node.models.config import AnyModelConfig, InnerConfig, read_model_table
+from atoll.node.models.data_config import MIX_MB, DataConfig, parse_weights
 from atoll.node.models.faults import model_faults
 from atoll.node.models.module_config import ModuleConfig, is_module
 from atoll.protocol.base.errors import DataError, UsageError
@@ -39,8 +39,8 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.file_list import split_paths
 
 from . import scaling
-from .given import Given
-from .manifest_defaults import Tables, budget_units, with_packing
+from .given import Given, Tables
+from .manifest_defaults import budget_units, with_packing
 from .model_pins import DEFAULT_CONTEXT, pin_model, pin_model_config
 
 SAMPLE_BYTES, SAMPLES = 4096, 64

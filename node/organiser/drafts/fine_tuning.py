@@ -19,7 +19,7 @@ from atoll.protocol.rules.manifest import Manifest
 
 from . import rehearsing, scaling, teaching
 from .data_checks import epoch_of
-from .examples import Examples as Examples
+from .examples import Examples
 from .given import Given, Tables
 from .model_continued import earlier_rehearsal, lowered_rates
 from .model_turns import new_run

@@ -11,7 +11,6 @@ from pydantic import BaseModel, ValidationError, create_model
 
 from atoll.node.models.config import (
     AnyModelConfig,
-    DataConfig,
     InnerConfig,
     ModelConfig,
     descriptions,
@@ -19,13 +18,20 @@ from atoll.node.models.config import (
     read_model_table,
 )
 from atoll.node.models.cuts import parse_cuts
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.module_config import ModuleConfig
 from atoll.protocol.base.errors import ManifestError
-from atoll.protocol.rules.manifest import PROTOCOL, Manifest, automatic, explain
-from atoll.protocol.rules.manifest_sections import BudgetSection, CodecSection, OuterSection, RoundSection, Section
+from atoll.protocol.base.validation_errors import explain
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.manifest_file import automatic
 from atoll.protocol.rules.stages import MAX_STAGES, StagesSection
+from atoll.protocol.rules.tables.budget_section import BudgetSection
+from atoll.protocol.rules.tables.codec_section import CodecSection
+from atoll.protocol.rules.tables.outer_section import OuterSection
+from atoll.protocol.rules.tables.round_section import RoundSection
 from atoll.protocol.rules.tables.settings import Settings
-from atoll.protocol.rules.versions import TYPED_TABLES
+from atoll.protocol.rules.tables.values import Section
+from atoll.protocol.rules.versions import PROTOCOL, TYPED_TABLES
 
 from .spellings import normalised
 

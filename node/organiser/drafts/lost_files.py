@@ -16,7 +16,7 @@ from atoll.node.models.files import looking_in
 from atoll.protocol.sync.file_list import local_paths, parse_index
 from atoll.protocol.sync.files import files_beside
 
-from .manifest_defaults import Tables
+from .given import Tables
 from .summaries import Notes
 
 

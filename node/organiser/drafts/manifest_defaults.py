@@ -22,10 +22,8 @@ from atoll.node.data.sources import has_sources
 from atoll.node.data.tokens.templates import pin_template, with_needed_template
 from atoll.node.data.tokens.tokenizer import load_tokenizer
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import (
-    AnyModelConfig,
-    DataConfig,
-)
+from atoll.node.models.config import AnyModelConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.isolation import can_isolate
 from atoll.node.models.module_config import ModuleConfig
 from atoll.node.models.spec import ModelSpec
@@ -35,24 +33,17 @@ from atoll.protocol.codecs.sparse import NEW_DENSITY
 from atoll.protocol.diloco.fragments import make_layout
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.lowrank import largest_rank
-from atoll.protocol.rules.manifest import (
-    MAX_FRAGMENTS,
-    PROTOCOL,
-    Manifest,
-    StateSection,
-    rounds_in_flight,
-    suggested_chunk,
-    with_version,
-)
-from atoll.protocol.rules.versions import FILES_PROTOCOL, lowest_version, version_of
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.manifest_checks import MAX_FRAGMENTS
+from atoll.protocol.rules.tables.defaults import suggested_chunk, with_version
+from atoll.protocol.rules.tables.round_section import rounds_in_flight
+from atoll.protocol.rules.tables.state_section import StateSection
+from atoll.protocol.rules.versions import FILES_PROTOCOL, PROTOCOL, lowest_version, version_of
 from atoll.protocol.wire.messages import NO_DIGEST
 
-from .given import Given, keys_of, spelled
-from .given import Tables as Tables
-from .given import without as without
+from .given import Given, Tables, keys_of, spelled
 from .model_pins import pin_model
-from .scaling import SPARSE_OUTER as SPARSE_OUTER
-from .scaling import inner_defaults, seats, trains_through
+from .scaling import SPARSE_OUTER, inner_defaults, seats, trains_through
 from .stage_drafts import complete_stages, cut_model
 
 DERIVED = (

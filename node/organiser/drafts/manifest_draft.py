@@ -21,70 +21,31 @@ from atoll.node.models.presets import DEFAULT_PRESET, PRESETS
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import ManifestError, VersionError
 from atoll.protocol.rules.inner_optimizers import MUON, inner_optimizer
-from atoll.protocol.rules.manifest import Manifest, automatic, read_manifest_file, read_toml
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.manifest_file import automatic, read_manifest_file, read_toml
 from atoll.protocol.sync.files import files_beside
 from atoll.protocol.sync.locations import located, located_tables
 
 from .admission import with_tickets
 from .data_checks import epoch_for, step_tokens, tokens_for
 from .flags import PLAIN_FLAGS
-from .given import Given
+from .given import Given, Tables, without
 from .manifest_defaults import (
-    CAP_ROUNDS,
     CHOSEN,
     DERIVED,
-    LEASE_GROWTH,
-    LEASE_ROUNDS,
-    LOW_RANK,
-    LOW_RANK_FEEDBACK,
     PINNED,
     ROUNDS,
-    SPARSE_FEEDBACK,
-    SPARSE_OUTER,
-    SQUARED_CAP_ROUNDS,
-    Tables,
     complete,
     derived,
-    initial_digest,
     pinned,
     with_usual_values,
-    without,
 )
-from .manifest_verify import anew, data_here, verify
+from .manifest_verify import verify
 from .model_pins import MODEL_PINS
 from .scaling import inner_defaults, recipe, seats
 from .settings import as_tables
 from .stage_drafts import STAGE_FIELDS
 from .unused_settings import unused_settings, warn
-
-__all__ = [
-    "CAP_ROUNDS",
-    "CHOSEN",
-    "DERIVED",
-    "LEASE_GROWTH",
-    "LEASE_ROUNDS",
-    "LOW_RANK",
-    "LOW_RANK_FEEDBACK",
-    "PINNED",
-    "ROUNDS",
-    "SPARSE_FEEDBACK",
-    "SPARSE_OUTER",
-    "SQUARED_CAP_ROUNDS",
-    "Tables",
-    "anew",
-    "complete",
-    "data_here",
-    "draft",
-    "initial_digest",
-    "naming",
-    "new_manifest",
-    "read_draft",
-    "read_template",
-    "unusual",
-    "verify",
-    "with_inner_steps",
-    "with_token_budget",
-]
 
 
 def new_manifest(

@@ -11,8 +11,8 @@ from atoll.node.models.config import descriptions, to_toml
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import ManifestError, ResourceError, StateError
 from atoll.protocol.base.private_files import restrict
-from atoll.protocol.rules.manifest import AUTO, Manifest
-from atoll.protocol.rules.manifest_file import automatic, replace_draft_heading
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.manifest_file import AUTO, automatic, replace_draft_heading
 
 
 def filled_fields(raw: dict[str, Any], signed: Manifest) -> list[str]:

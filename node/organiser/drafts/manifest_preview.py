@@ -12,13 +12,14 @@ from atoll.node.models.config import HFModelConfig, ModelConfig
 from atoll.node.models.module_config import ModuleConfig
 from atoll.node.models.table import validated
 from atoll.protocol.base.errors import DataError, ManifestError
-from atoll.protocol.rules.manifest import AUTO, PROTOCOL, Manifest, automatic
-from atoll.protocol.rules.versions import FILES_PROTOCOL, lowest_version
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.manifest_file import AUTO, automatic
+from atoll.protocol.rules.versions import FILES_PROTOCOL, PROTOCOL, lowest_version
 from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.wire.messages import NO_DIGEST
 
-from .given import Given
-from .manifest_defaults import Tables, derived, pinned, with_rules, with_usual_values
+from .given import Given, Tables
+from .manifest_defaults import derived, pinned, with_rules, with_usual_values
 
 QUICK_PARAMETERS = 5_000_000
 QUICK_BYTES = 20_000_000

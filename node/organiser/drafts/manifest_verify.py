@@ -8,20 +8,17 @@ from atoll.node.data import load
 from atoll.node.data.converted_files import locate_copy
 from atoll.node.data.pinning import read_pinned
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import (
-    DataConfig,
-    ModelConfig,
-)
+from atoll.node.models.config import ModelConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.module_config import is_module
 from atoll.node.models.presets import DEFAULT_PRESET, PRESETS
 from atoll.protocol.base.errors import DataError, ManifestError
-from atoll.protocol.rules.manifest import (
-    AUTO,
-    Manifest,
-)
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.manifest_file import AUTO
 from atoll.protocol.sync.file_list import local_paths, locate_text, parse_index, parse_text_list
 
-from .manifest_defaults import DERIVED, PINNED, ROUNDS, Tables, initial_digest, packing_problem, protocol_needed
+from .given import Tables
+from .manifest_defaults import DERIVED, PINNED, ROUNDS, initial_digest, packing_problem, protocol_needed
 from .model_pins import check_model
 from .rehearsing import rehearsal_problem
 from .stage_drafts import stage_problems

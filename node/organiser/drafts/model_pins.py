@@ -32,9 +32,6 @@ from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.base.errors import ConfigError, ManifestError
 from atoll.protocol.sync.locations import is_alias, without_tag
 
-from .scaling import inner_defaults as inner_defaults
-from .scaling import muon_rate as muon_rate
-
 MODEL_PINS = tuple(("model", f"{part}_hash") for part in ("config", "tokenizer", "processor", "weights", "initial"))
 """The fields that signing computes from the files."""
 DEFAULT_CONTEXT = 1024

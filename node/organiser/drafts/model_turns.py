@@ -20,7 +20,8 @@ from atoll.node.data.tokens.templates import Chat, pin_template, stop_tokens, te
 from atoll.node.data.tokens.tokenizer import PretrainedTokenizer
 from atoll.node.hub.access import cache_home
 from atoll.node.models import files
-from atoll.node.models.config import DataConfig, HFModelConfig, read_model_table
+from atoll.node.models.config import HFModelConfig, read_model_table
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.huggingface.lora import LoraSpec
 from atoll.node.models.staged import uncut
 from atoll.protocol.base.errors import DataError
@@ -29,7 +30,8 @@ from atoll.protocol.rules.versions import lowest_version
 
 from ..exports.base_files import TOKENIZER_CONFIG, write_json
 from ..exports.licenses import with_licenses
-from .manifest_defaults import DERIVED, Tables, complete, without
+from .given import Tables, without
+from .manifest_defaults import DERIVED, complete
 from .model_pins import pin_model_config, pin_tokenizer
 from .run_settings import RunSettings
 from .unused_settings import warn

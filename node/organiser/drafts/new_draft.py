@@ -20,7 +20,8 @@ from atoll.protocol.rules.manifest import Manifest
 
 from . import fine_tuning, rehearsing
 from .data_checks import check_length
-from .manifest_defaults import Tables, protocol_needed
+from .given import Tables
+from .manifest_defaults import protocol_needed
 from .manifest_draft import draft
 from .manifest_edit import write_manifest
 from .model_turns import new_run

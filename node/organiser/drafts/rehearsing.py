@@ -14,7 +14,8 @@ from atoll.node.data.rehearsal import rehearsed_rows
 from atoll.node.data.tokens.templates import template_of
 from atoll.node.data.tokens.tokenizer import Tokenizer, load_tokenizer
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import AnyModelConfig, DataConfig, HFModelConfig
+from atoll.node.models.config import AnyModelConfig, HFModelConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError, UsageError
 
 from . import scaling

@@ -28,7 +28,8 @@ from atoll.protocol.sync.file_list import split_paths
 from . import admission
 from .data_checks import with_affordable_mixing
 from .flags import DATA_FLAGS, EXAMPLE_FLAGS, FLAG_OF, FLAGS, MODEL_FLAGS
-from .manifest_draft import build_manifest, rate_key, reads_bytes, verify
+from .manifest_draft import build_manifest, rate_key, reads_bytes
+from .manifest_verify import verify
 from .model_choice import ModelChoice
 from .model_continued import continued_settings
 from .model_pins import new_model_settings, with_padded_vocabulary

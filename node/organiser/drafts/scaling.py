@@ -25,7 +25,8 @@ from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.codecs.sparse import KEPT
 from atoll.protocol.rules.inner_optimizers import ADAMW, MUON, inner_optimizer
-from atoll.protocol.rules.manifest import Manifest, Scalar
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.tables.values import Scalar
 from atoll.protocol.wire.messages import MAX_MEMBERS
 
 from .given import Given, keys_of

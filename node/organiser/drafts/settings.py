@@ -22,8 +22,9 @@ from atoll.protocol.base.toml_writer import toml_value
 from atoll.protocol.base.units import as_count, parse_duration
 from atoll.protocol.base.validation_errors import nearest
 from atoll.protocol.rules.field_marks import NewRuns, marked
-from atoll.protocol.rules.manifest import AUTO, Manifest
-from atoll.protocol.rules.manifest_sections import SECONDS
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.manifest_file import AUTO
+from atoll.protocol.rules.tables.values import SECONDS
 
 from . import admission
 from .manifest_defaults import DERIVED, PINNED

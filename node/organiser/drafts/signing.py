@@ -10,9 +10,10 @@ from typing import Any, NamedTuple
 from atoll.node.data import pinning
 from atoll.node.data.apart import check_apart
 from atoll.node.models.files import looking_in, publish
-from atoll.node.monitor.console import human_bytes
 from atoll.protocol.base.errors import ManifestError, UsageError
-from atoll.protocol.rules.manifest import AUTO, Manifest, read_manifest_file, read_toml
+from atoll.protocol.base.units import human_bytes
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.manifest_file import AUTO, read_manifest_file, read_toml
 from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.sync.files import files_beside
 from atoll.protocol.sync.locations import located_tables, with_aliases
@@ -21,8 +22,10 @@ from atoll.protocol.wire.identity import load_or_create_identity
 
 from .admission import asks_for_link, check_chosen, with_tickets
 from .fine_tuning import most_nodes
-from .manifest_draft import ROUNDS, anew, complete, data_here, naming, unusual, verify
+from .manifest_defaults import ROUNDS, complete
+from .manifest_draft import naming, unusual
 from .manifest_edit import filled_fields, with_values, write_manifest
+from .manifest_verify import anew, data_here, verify
 from .model_pins import check_step
 from .stage_drafts import untying_notice
 from .summaries import Notes, data_line, data_use, model_notes, survey_notes

@@ -10,8 +10,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any, Literal, get_args, get_origin
 
-from atoll.protocol.base.units import MULTIPLIERS as MULTIPLIERS
-from atoll.protocol.base.units import as_count as as_count
+from atoll.protocol.base.units import as_count
 
 _PLAIN = re.compile(r"\s*[\d_]+(\.0*)?\s*")
 

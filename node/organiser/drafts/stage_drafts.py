@@ -24,7 +24,6 @@ from atoll.protocol.rules.stages import MAX_FRAME_VALUES, initial_digest_of
 from atoll.protocol.rules.versions import NEWEST_PROTOCOL, lowest_version, version_of
 from atoll.protocol.wire.messages import NO_DIGEST
 
-from .given import stage_count as stage_count
 from .model_pins import check_model, pin_layers, pin_model, pin_model_config, pin_without_weights
 
 STAGE_FIELDS = (

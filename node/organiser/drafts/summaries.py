@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from atoll.node.data.survey import Survey
     from atoll.protocol.rules.manifest import Manifest
 
-    from .manifest_defaults import Tables
+    from .given import Tables
 
 
 @dataclass

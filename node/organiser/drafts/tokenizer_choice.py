@@ -9,8 +9,7 @@ from atoll.node.data.token_ids import holds_token_ids
 from atoll.node.hub.access import cache_home, download_files, list_files, noted_digest
 from atoll.node.models import files
 from atoll.node.models.data_config import DataConfig
-from atoll.node.models.presets import LICENCE
-from atoll.node.models.presets import TOKENIZER as TOKENIZER
+from atoll.node.models.presets import LICENCE, TOKENIZER
 from atoll.protocol.base.errors import ConfigError, NetworkError
 from atoll.protocol.base.filesystem import folder_digest
 

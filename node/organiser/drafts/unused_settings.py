@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
+from atoll.node.models.config import InnerConfig, read_model_table
+from atoll.node.models.data_config import DataConfig
 from atoll.node.monitor.command_warnings import print_warning
 from atoll.protocol.base.printable import is_too_new
 from atoll.protocol.codecs import get_codec

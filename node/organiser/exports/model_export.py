@@ -27,8 +27,8 @@ from atoll.node.models.module import ModuleSpec
 from atoll.node.models.staged import StagedSpec
 from atoll.node.training.generate import GENERATION_CONFIG, base_generation_settings, generation_settings
 from atoll.protocol.base.errors import ResourceError, UsageError
-from atoll.protocol.sync.file_list import SCHEME, SEPARATOR, split_paths
-from atoll.protocol.sync.locations import is_alias
+from atoll.protocol.sync.file_list import split_paths
+from atoll.protocol.sync.locations import SCHEME, SEPARATOR, is_alias
 
 from ..drafts.unused_settings import warn
 from .base_files import (

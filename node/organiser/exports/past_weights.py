@@ -16,7 +16,8 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
+from atoll.node.models.config import InnerConfig, read_model_table
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.export import Checkpoint, Metadata, Provenance, obtain_model
 from atoll.node.models.module_config import is_module
 from atoll.node.monitor.command_warnings import print_warning
@@ -24,7 +25,6 @@ from atoll.node.runtime.contributors import commits_of, credited, credits_at, wh
 from atoll.node.runtime.remote_weights import fetch_stage_files, pause_finder
 from atoll.node.runtime.session import MANIFEST_FILE, Session
 from atoll.node.training.schedule import rate, schedule_progress
-from atoll.protocol.archive.disk_needs import OBSERVER_FOLDER
 from atoll.protocol.archive.folder import LocalHistory
 from atoll.protocol.archive.history import HISTORY_FOLDER, History
 from atoll.protocol.archive.reader import Key, ReadOnlyDisk
@@ -34,15 +34,16 @@ from atoll.protocol.archive.transfer import RemoteHistory
 from atoll.protocol.archive.verifier import START, Source, check_hashes, inline
 from atoll.protocol.averaging.replica import Replica
 from atoll.protocol.base.errors import CheckpointError, StateError, TransportError
+from atoll.protocol.base.state_folder import OBSERVER_FOLDER
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.phases.pause_finder import PauseFinder
 from atoll.protocol.phases.unconfirmed import UNCONFIRMED_WEIGHTS, open_claim, unconfirmed_pause
 from atoll.protocol.pipeline.network import chain_transports
 from atoll.protocol.pipeline.whole import StageState, WholeModel
-from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
+from atoll.protocol.rules.position import Position
 from atoll.protocol.sync.log_reader import position_before
 from atoll.protocol.sync.messages import PAGE_COMMITS
 from atoll.protocol.wire.messages import Body, hash_of

@@ -36,9 +36,9 @@ from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.phases.log import FOLDER
 from atoll.protocol.phases.unconfirmed import UNCONFIRMED_WEIGHTS, interrupted_by, open_claim, unconfirmed_pause
-from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
+from atoll.protocol.rules.position import Position
 from atoll.protocol.rules.stages import stage_folder
 from atoll.protocol.storage.store import Store
 from atoll.protocol.watch.credits import Credits, Ledger, Tally, read_tallies

@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from atoll.node.hub.access import check_space
-from atoll.node.models.files import WEIGHTS_INDEX, read_settings
+from atoll.node.models.files import read_settings
+from atoll.node.models.layer_files import WEIGHTS_INDEX
 
 from .base_files import CONFIG, write_json
 

@@ -12,15 +12,16 @@ from pathlib import Path
 from atoll.monitoring.curves import METRIC
 from atoll.monitoring.history import HISTORY_FILE
 from atoll.monitoring.stored import stored_results
-from atoll.node.monitor.events import EVENT_FILE, read_events
+from atoll.node.monitor.events import read_events
 from atoll.node.runtime.contributors import logged_contributors
 from atoll.node.runtime.session import MANIFEST_FILE
-from atoll.protocol.archive.disk_needs import OBSERVER_FOLDER
 from atoll.protocol.archive.history import STORE_FOLDER
 from atoll.protocol.archive.reader import ReadOnlyDisk
 from atoll.protocol.archive.results import VALIDATION, Results
 from atoll.protocol.audit.book import AuditBook, auditor_of
 from atoll.protocol.base.errors import CheckpointError, StateError, why_unreadable
+from atoll.protocol.base.event_log import EVENT_FILE
+from atoll.protocol.base.state_folder import OBSERVER_FOLDER
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.membership.names import read_names
 from atoll.protocol.phases.bases import bases_folder

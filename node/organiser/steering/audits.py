@@ -15,7 +15,8 @@ from atoll.node.monitor.audit_state import (
     named_rows,
     short_rows,
 )
-from atoll.node.monitor.run_client import TRAINERS, RunClient
+from atoll.node.monitor.run_client import RunClient
+from atoll.node.monitor.snapshot import TRAINERS
 from atoll.protocol.audit.book import AuditBook
 from atoll.protocol.base.errors import NetworkError, UsageError
 from atoll.protocol.base.printable import printable

@@ -8,13 +8,13 @@ from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 
 from atoll.node.monitor.audit_state import named_peers
-from atoll.node.monitor.console import several
 from atoll.protocol.archive.influence import Influence
 from atoll.protocol.archive.restore_points import segments
 from atoll.protocol.archive.verifier import Report
 from atoll.protocol.audit.book import AuditBook
 from atoll.protocol.base.errors import NetworkError, UsageError
 from atoll.protocol.base.printable import is_printable, printable, repair_text
+from atoll.protocol.base.units import several
 from atoll.protocol.membership.admission import TicketAdmission, ticket_state
 from atoll.protocol.membership.names import fetch_names
 from atoll.protocol.rules.phases import GRANTERS_PROTOCOL, Phase

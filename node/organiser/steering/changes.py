@@ -20,26 +20,17 @@ from atoll.node.runtime.joining import read_address
 from atoll.protocol.base.errors import DataError, ManifestError, UsageError
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.rules.field_marks import BelongsTo, marked
-from atoll.protocol.rules.manifest import OPTIONAL, Manifest
+from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import FIXED, check_change
+from atoll.protocol.rules.tables.canonical_form import OPTIONAL
 from atoll.protocol.rules.tables.tuning_section import TUNED_KEYS
 from atoll.protocol.rules.versions import lowest_version, version_of
 from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.sync.locations import located
 from atoll.protocol.wire.address import RunAddress, is_page_url, trim_address
 
-from ..drafts.given import Given
-from ..drafts.manifest_defaults import (
-    CHOSEN,
-    PINNED,
-    QUOTES_DATA,
-    ROUNDS,
-    Tables,
-    complete,
-    with_rules,
-    with_usual_values,
-    without,
-)
+from ..drafts.given import Given, Tables, without
+from ..drafts.manifest_defaults import CHOSEN, PINNED, QUOTES_DATA, ROUNDS, complete, with_rules, with_usual_values
 from ..drafts.manifest_draft import reads_bytes
 from ..drafts.manifest_verify import data_here, setting_problems
 from ..drafts.rehearsing import rehearsal_problem

@@ -10,7 +10,8 @@ from atoll.node.data.index import Index
 from atoll.node.data.mixture import Mixture
 from atoll.node.data.pinning import read_pinned
 from atoll.node.data.shards import schedule_for
-from atoll.node.models.config import DataConfig, read_model_table
+from atoll.node.models.config import read_model_table
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.module_config import is_module
 from atoll.protocol.base.errors import AtollError, UsageError
 from atoll.protocol.base.shutdown import aside

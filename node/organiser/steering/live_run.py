@@ -16,17 +16,17 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from atoll.monitoring.phase_rows import settings_of
-from atoll.node.models.config import DataConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.module_config import is_module
 from atoll.node.monitor.audit_state import fetch_book
-from atoll.node.monitor.console import several
-from atoll.node.monitor.run_client import OVERDUE, TRAINERS, RunClient
+from atoll.node.monitor.run_client import RunClient
+from atoll.node.monitor.snapshot import OVERDUE, TRAINERS
 from atoll.protocol.audit.book import AuditBook
 from atoll.protocol.audit.keeper import dismiss_removed
 from atoll.protocol.base.errors import NetworkError, UsageError
 from atoll.protocol.base.printable import is_printable, repair_text
 from atoll.protocol.base.shutdown import aside
-from atoll.protocol.base.units import human_bytes
+from atoll.protocol.base.units import human_bytes, several
 from atoll.protocol.membership.names import fetch_names
 from atoll.protocol.phases.base_choice import BaseFinder, peers_to_ask
 from atoll.protocol.phases.gossip import fetch_phases

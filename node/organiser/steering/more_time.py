@@ -10,10 +10,10 @@ import math
 from dataclasses import replace
 
 from atoll.monitoring.attendance.timetable import DECAY_FROM
-from atoll.node.models.config import DataConfig, InnerConfig
-from atoll.node.monitor.console import several
+from atoll.node.models.config import InnerConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import NetworkError, UsageError
-from atoll.protocol.base.units import format_duration
+from atoll.protocol.base.units import format_duration, several
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.tables.tuning_section import DATE_PROTOCOL

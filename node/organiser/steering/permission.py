@@ -9,15 +9,15 @@ from collections.abc import Mapping
 from typing import Any
 
 from atoll.monitoring.phase_rows import settings_of
-from atoll.node.models.config import DataConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.module_config import is_module
 from atoll.protocol.base.errors import ManifestError, NetworkError, TransportError, UsageError
 from atoll.protocol.phases.consenting import ask_consent
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.manifest_sections import MAX_SAFE_INTEGER
 from atoll.protocol.rules.permission.bounds import most_tokens_left
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.tables.tuning_section import MAX_CHANGES
+from atoll.protocol.rules.tables.values import MAX_SAFE_INTEGER
 from atoll.protocol.wire.delegation import SLACK
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.ticket import format_time
@@ -29,7 +29,6 @@ from ..expiry import DAY
 from .changes import Change, revise, with_same_budget
 from .live_run import Steering
 from .proposal import Proposal
-from .withdrawal import propose_withdrawal as propose_withdrawal
 
 WITHOUT_DATE = 365 * DAY
 """The seconds for which the permission lasts in a run without a date."""

@@ -12,7 +12,8 @@ from atoll.monitoring.phase_rows import Changes, describe_change, describe_conse
 from atoll.monitoring.recruiting import unit_of
 from atoll.node.data.mixture import WINDOWS, positions_after
 from atoll.node.data.pinning import with_epoch_units
-from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
+from atoll.node.models.config import InnerConfig, read_model_table
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.module_config import is_module
 from atoll.node.training.schedule import continue_schedule, rate
 from atoll.protocol.base.errors import UsageError

@@ -17,9 +17,9 @@ from atoll.monitoring.compute.volunteers import SEATED
 from atoll.monitoring.compute.window import Window
 from atoll.monitoring.compute.witnesses import FEWEST_ROUNDS
 from atoll.monitoring.recruiting import has_own_loop
-from atoll.node.models.config import DataConfig
-from atoll.node.monitor.console import several
-from atoll.node.monitor.run_client import RunClient, Snapshot
+from atoll.node.models.data_config import DataConfig
+from atoll.node.monitor.run_client import RunClient
+from atoll.node.monitor.snapshot import Snapshot
 from atoll.node.monitor.survey import Survey
 from atoll.node.organiser.drafts.data_checks import epoch_of
 from atoll.node.organiser.steering.changes import Change
@@ -28,6 +28,7 @@ from atoll.node.organiser.steering.proposal import Proposal, Verdict
 from atoll.node.runtime.checks.peer_files import fetch_data_list
 from atoll.protocol.base.errors import AtollError, NetworkError, UsageError
 from atoll.protocol.base.shutdown import aside
+from atoll.protocol.base.units import several
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.address import RunAddress

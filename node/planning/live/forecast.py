@@ -9,8 +9,9 @@ from atoll.node.models.config import InnerConfig, read_model_table
 from atoll.node.monitor.survey import Survey
 from atoll.node.sizing.shape import ModelShape
 
+from ..job import Job, Settings
 from ..learning import loss_cost, loss_exponent, token_value
-from ..prediction import Job, Prediction, Settings, predict
+from ..prediction import Prediction, predict
 from .choices import Choice
 from .swarm import Swarm
 

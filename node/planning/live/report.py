@@ -12,11 +12,10 @@ from atoll.monitoring.recruiting import unit_of
 from atoll.node.data.schedule import MANY_EPOCHS
 from atoll.node.models.config import InnerConfig
 from atoll.node.monitor.compute_bar import compute_bar
-from atoll.node.monitor.console import several
 from atoll.node.monitor.survey import Survey
 from atoll.node.organiser.drafts.scaling import TESTED_GROUP
 from atoll.node.training.schedule import rate
-from atoll.protocol.base.units import format_progress, format_rate, human_bytes
+from atoll.protocol.base.units import format_progress, format_rate, human_bytes, several
 from atoll.protocol.codecs import has_density
 from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.rules.pace import acceptable

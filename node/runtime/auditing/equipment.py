@@ -14,7 +14,7 @@ from atoll.node.data.loader import open_samples
 from atoll.node.data.samples import Samples
 from atoll.node.islands.device_survey import may_have_gpu
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import DataConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.spec import ModelSpec
 from atoll.node.sizing.audit import check_size
 from atoll.protocol.base.errors import DataError, ResourceError

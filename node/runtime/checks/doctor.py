@@ -30,10 +30,10 @@ from atoll.node.islands.ranks.local_ranks import local_devices
 from atoll.node.models.config import read_model_table
 from atoll.node.models.files import MissingFile
 from atoll.node.models.module_config import require_known_model
-from atoll.node.monitor.console import describe_announcement, human_bytes, is_outdated, several
+from atoll.node.monitor.event_lines import describe_announcement, is_outdated
 from atoll.node.monitor.run_client import RunClient
 from atoll.node.sizing.choice import Hardware
-from atoll.node.sizing.device import Precision
+from atoll.node.sizing.precision import Precision
 from atoll.node.training.options import DeviceOptions
 from atoll.protocol.base.errors import (
     AtollError,
@@ -44,19 +44,20 @@ from atoll.protocol.base.errors import (
     TicketRefused,
     TransportError,
 )
-from atoll.protocol.base.file_lock import LOCKS as LOCKS
 from atoll.protocol.base.file_lock import is_locked
 from atoll.protocol.base.host_limits import available_memory, cores
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.base.state_folder import LOCK_FILE
+from atoll.protocol.base.units import human_bytes, several
 from atoll.protocol.libp2p.daemon.ports import reserve
 from atoll.protocol.libp2p.nat.forwarding import Forwarding, peer_ports
 from atoll.protocol.libp2p.nat.reachability import Answer, ReachabilityWatch, judge
 from atoll.protocol.libp2p.peers.shortcuts import is_public
 from atoll.protocol.libp2p.transport import HivemindTransport
-from atoll.protocol.membership.admission import TicketAdmission, open_admission, refusal_of
+from atoll.protocol.membership.admission import TicketAdmission, open_admission
 from atoll.protocol.membership.clock_skew import POSSIBLE, TOLERANCE, ClockWatch, correction
 from atoll.protocol.membership.ticket_file import TicketFile
+from atoll.protocol.membership.ticket_refusals import refusal_of
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import check_not_banned, phase_of

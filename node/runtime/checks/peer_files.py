@@ -15,7 +15,8 @@ from atoll.node.data.converted_files import locate_copy
 from atoll.node.data.index import Index
 from atoll.node.data.pinning import read_pinned, survey_of
 from atoll.node.hub.access import list_files
-from atoll.node.models.config import AnyModelConfig, DataConfig
+from atoll.node.models.config import AnyModelConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.files import MAX_LISTING, Pin, PinnedFile, listing, looking_in, obtain, stored
 from atoll.protocol.base.errors import DataError, NetworkError, StateError
 from atoll.protocol.base.shutdown import aside

@@ -20,17 +20,18 @@ from atoll.node.islands.device_survey import Survey, may_have_gpu, survey_device
 from atoll.node.islands.encoding.device_encoder import coding_of
 from atoll.node.models.config import AnyModelConfig, InnerConfig, read_model_table
 from atoll.node.models.files import listing, stored
-from atoll.node.monitor.console import human_bytes
 from atoll.node.sizing import host
 from atoll.node.sizing.audit import check_size
 from atoll.node.sizing.choice import Hardware, Workload, choose_fit
-from atoll.node.sizing.device import Fit, Precision, halvings
+from atoll.node.sizing.device import Fit, halvings
+from atoll.node.sizing.precision import Precision
 from atoll.node.sizing.shape import ModelShape
 from atoll.node.training.options import Gpu, had_gpu
 from atoll.protocol.base.errors import AtollError, ResourceError, UsageError
 from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.base.host_limits import available_memory, is_in_memory, memory_limit
 from atoll.protocol.base.shutdown import aside
+from atoll.protocol.base.units import human_bytes
 from atoll.protocol.base.vectors import Vectors
 from atoll.protocol.rules.manifest import Manifest
 

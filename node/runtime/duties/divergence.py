@@ -6,7 +6,7 @@ from functools import partial
 
 from atoll.node.data.tokens.token_mix import stored_mix
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import DataConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.monitor.divergence import NODE_REMEDY, DivergenceDetector
 from atoll.node.monitor.events import last_event
 from atoll.node.monitor.health import divergence_of

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from atoll.monitoring.board import PACE_STEPS
-from atoll.node.monitor.console import below_quorum
+from atoll.node.monitor.event_lines import below_quorum
 from atoll.node.monitor.offline import OfflineDetector
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.engine.peer import Peer

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from atoll.node.monitor.run_client import OVERDUE
+from atoll.node.monitor.snapshot import OVERDUE
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.wire.transport import PeerId
 

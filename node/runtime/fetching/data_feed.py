@@ -30,12 +30,9 @@ from atoll.protocol.wire.transport import PeerId
 
 from ..session import Session
 from .audit_feed import AuditFeed
-from .data_sharing import MAX_TEXT_FILE as MAX_TEXT_FILE
-from .data_sharing import RETRY_DELAY as RETRY_DELAY
-from .data_sharing import START_ATTEMPTS as START_ATTEMPTS
-from .data_sharing import SharedData
+from .data_sharing import RETRY_DELAY, SharedData
 from .data_worker import DataWorker
-from .download_progress import REPORT_EVERY as REPORT_EVERY
+from .download_progress import REPORT_EVERY
 
 LOOKAHEAD = 10.0
 """Seconds by which data should be ready before the trainer needs it."""

@@ -20,7 +20,6 @@ from atoll.protocol.base.shutdown import aside
 from atoll.protocol.sync.files import fetch_file
 from atoll.protocol.wire.transport import PeerId, Transport
 
-from .download_progress import REPORT_EVERY as REPORT_EVERY
 from .download_progress import DownloadProgress
 
 RETRY_DELAY = 2.0

@@ -16,9 +16,10 @@ from typing import Any
 import msgspec
 
 from atoll.node.monitor.console import ConsoleEcho, LogStyle
-from atoll.node.monitor.events import EVENT_FILE, last_event
+from atoll.node.monitor.events import last_event
 from atoll.protocol.base.child_process import command, die_with_parent, exit_text, inherited_descriptors, kill
 from atoll.protocol.base.errors import ResourceError
+from atoll.protocol.base.event_log import EVENT_FILE
 from atoll.protocol.base.shutdown import ending
 
 LEAVE_WITHIN = 80.0

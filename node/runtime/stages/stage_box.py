@@ -17,7 +17,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from atoll.node.monitor.console import several
 from atoll.protocol.base.child_process import ChildProcess, exit_text, keep_running
 from atoll.protocol.base.errors import (
     AtollError,
@@ -32,6 +31,7 @@ from atoll.protocol.base.host_limits import available_memory, pool_threads
 from atoll.protocol.base.rates import Caps
 from atoll.protocol.base.shutdown import ending, on_signals
 from atoll.protocol.base.state_folder import node_folder
+from atoll.protocol.base.units import several
 from atoll.protocol.libp2p.streams.shaping import limiter_for
 from atoll.protocol.pipeline.box import Box, box_stages
 from atoll.protocol.wire.address import Multiaddr, RunAddress

@@ -10,9 +10,11 @@ from typing import Any
 
 import atoll
 from atoll.node.islands.ranks.world import World
-from atoll.node.islands.stage_process import StageProcess, TrainerLost
+from atoll.node.islands.stage_process import StageProcess
 from atoll.node.islands.trainer.restarts import MAX_RESTARTS, Restarts
-from atoll.node.models.config import DataConfig
+from atoll.node.islands.trainer.stage_supervisor import TrainerLost
+from atoll.node.models.data_config import DataConfig
+from atoll.node.sizing.writes import saving_every
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import ending
@@ -27,7 +29,7 @@ from ..life import live
 from ..obstacles import Obstacle
 from ..options import NodeOptions
 from ..participant import Situation
-from ..peer_runner import PeerOptions, saving_every
+from ..peer_runner import PeerOptions
 from ..session import Session
 from ..training_node import TrainingNode
 

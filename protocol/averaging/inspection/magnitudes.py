@@ -16,7 +16,7 @@ from atoll.protocol.diloco.products import dot
 from atoll.protocol.diloco.radial import normalise, radius, split
 from atoll.protocol.diloco.robust import FEWEST, LENGTH_LIMIT, norm_of
 from atoll.protocol.rules.averaged_chunk import Averaged, unpack
-from atoll.protocol.rules.commits import members_in
+from atoll.protocol.rules.counting.contributions import members_in
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Roster
 

@@ -26,17 +26,18 @@ from atoll.protocol.engine.trigger.leader_election import LeaderElection
 from atoll.protocol.engine.trigger.round_trigger import RoundTrigger
 from atoll.protocol.rules.allotments import cursor_after
 from atoll.protocol.rules.averaged_chunk import Averaged, check_all, outsized_in
-from atoll.protocol.rules.commits import averaged_of, check_child, contributed, number_of
+from atoll.protocol.rules.commits import check_child, number_of
 from atoll.protocol.rules.cost import shares_of, slow_uplinks
 from atoll.protocol.rules.counting.budget import has_passed
+from atoll.protocol.rules.counting.contributions import averaged_of, contributed
 from atoll.protocol.rules.deadline import ASSUMED, encoded_size, transfer_seconds
 from atoll.protocol.rules.group_share import group_share
 from atoll.protocol.rules.leader_order import rank
 from atoll.protocol.rules.offenders import clipped_of
 from atoll.protocol.rules.shares import merged_shares_of
+from atoll.protocol.sync.client import Declined
 from atoll.protocol.sync.download import RETRIES
 from atoll.protocol.sync.forks import averages, place_in
-from atoll.protocol.sync.server import Declined
 from atoll.protocol.wire.cursor import leased_at
 from atoll.protocol.wire.messages import Body, Commit, Head, Member, Roster, hash_of
 from atoll.protocol.wire.transport import PeerId

@@ -9,7 +9,7 @@ from atoll.protocol.base import waits
 from atoll.protocol.engine.shared.context import Context
 from atoll.protocol.membership.backoff import Backoff
 from atoll.protocol.rules.cost import slow_uplinks
-from atoll.protocol.sync.fetcher import Plan
+from atoll.protocol.sync.plan import Plan
 from atoll.protocol.wire.messages import GENESIS, Body, Head, better
 from atoll.protocol.wire.peer_records import Record
 from atoll.protocol.wire.transport import PeerId

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from atoll.protocol.base import waits
 from atoll.protocol.engine.shared.context import Context
-from atoll.protocol.sync.fetcher import Plan
+from atoll.protocol.sync.plan import Plan
 from atoll.protocol.wire.messages import Head, better
 from atoll.protocol.wire.transport import PeerId
 

@@ -26,8 +26,8 @@ from atoll.protocol.engine.trigger.call_state import CallState
 from atoll.protocol.engine.trigger.leader_election import LeaderElection
 from atoll.protocol.engine.trigger.peer_progress import PeerProgress
 from atoll.protocol.engine.trigger.roster_review import EARLY, is_early, is_narrow
-from atoll.protocol.engine.trigger.round_trigger import Due, RoundTrigger
-from atoll.protocol.engine.trigger.who_calls import seats_for_newcomers
+from atoll.protocol.engine.trigger.round_trigger import RoundTrigger
+from atoll.protocol.engine.trigger.who_calls import Due, seats_for_newcomers
 from atoll.protocol.rules.commits import lacks_contributors
 from atoll.protocol.wire.connection import has_relay
 from atoll.protocol.wire.control_messages import (

@@ -22,9 +22,9 @@ from atoll.protocol.averaging.checks import Checks
 from atoll.protocol.averaging.device_encoder import Encoded
 from atoll.protocol.averaging.helper_ratings import HelperRatings
 from atoll.protocol.averaging.in_flight import Flight, Limbo
-from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.averaging.round import Round
 from atoll.protocol.averaging.round_state import Surroundings
+from atoll.protocol.averaging.snapshot import Snapshot
 from atoll.protocol.base import waits
 from atoll.protocol.base.disk import REFUSED
 from atoll.protocol.base.errors import RoundAborted
@@ -51,9 +51,6 @@ from atoll.protocol.wire.messages import Commit, Head, Member, Roster, hash_of
 from atoll.protocol.wire.transport import PeerId
 
 from .helping import Helping
-from .round_routing import EARLY_EACH as EARLY_EACH
-from .round_routing import EARLY_LIMIT as EARLY_LIMIT
-from .round_routing import RoundMessage as RoundMessage
 from .round_routing import RoundRouting
 
 Floats = NDArray[np.float32]

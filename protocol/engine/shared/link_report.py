@@ -11,8 +11,9 @@ from typing import NamedTuple
 from atoll.protocol.base import waits
 from atoll.protocol.base.refusal_log import Events
 from atoll.protocol.membership.bandwidth import Rates
-from atoll.protocol.rules.commits import contributed, number_of
+from atoll.protocol.rules.commits import number_of
 from atoll.protocol.rules.cost import Load, Relay, Routes, busy_seconds, links_of, shares_of
+from atoll.protocol.rules.counting.contributions import contributed
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.pace import HEADROOM, SPARE, acceptable, advised_download, sufficient_upload
 from atoll.protocol.wire.messages import Body, Member, Roster, size_of

@@ -37,9 +37,6 @@ from atoll.protocol.wire.control_messages import Report
 from atoll.protocol.wire.messages import Body, Member, Roster
 from atoll.protocol.wire.transport import PeerId, Transport
 
-from .uncounted_work import OVERSHOOT as OVERSHOOT
-from .uncounted_work import SURPLUS as SURPLUS
-from .uncounted_work import SURPLUS_ROUNDS as SURPLUS_ROUNDS
 from .uncounted_work import UncountedWorkAdvice
 
 RECENT = 4

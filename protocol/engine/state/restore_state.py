@@ -15,7 +15,8 @@ from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.engine.heads.head_tracker import HeadTracker
 from atoll.protocol.engine.shared.context import Context
 from atoll.protocol.rules.averaged_chunk import check_all
-from atoll.protocol.rules.commits import Position, check_child
+from atoll.protocol.rules.commits import check_child
+from atoll.protocol.rules.position import Position
 from atoll.protocol.storage.commit_log import LogEntry
 from atoll.protocol.storage.store import LOST
 from atoll.protocol.wire.messages import GENESIS, Commit, Head

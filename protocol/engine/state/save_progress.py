@@ -12,7 +12,7 @@ from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.engine.shared.context import Context
 from atoll.protocol.engine.training.island_control import IslandControl
 from atoll.protocol.engine.trigger.round_trigger import RoundTrigger
-from atoll.protocol.rules.commits import members_in
+from atoll.protocol.rules.counting.contributions import members_in
 from atoll.protocol.wire.messages import Body
 
 Floats = NDArray[np.float32]

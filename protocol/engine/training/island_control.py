@@ -20,7 +20,8 @@ from numpy.typing import NDArray
 from atoll.protocol.averaging.accounts import Accounts
 from atoll.protocol.averaging.device_encoder import Encoded, Encoder
 from atoll.protocol.averaging.in_flight import Brought, Entering
-from atoll.protocol.averaging.island import Progress, Run, Snapshot
+from atoll.protocol.averaging.island import Progress, Run
+from atoll.protocol.averaging.snapshot import Snapshot
 from atoll.protocol.base import waits
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.vectors import copy_into

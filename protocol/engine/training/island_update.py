@@ -11,13 +11,15 @@ from numpy.typing import NDArray
 
 from atoll.protocol.averaging.device_encoder import Encoded, Encoder, Outcome, averaged, share_of
 from atoll.protocol.averaging.in_flight import Brought
-from atoll.protocol.averaging.island import Island, Snapshot
+from atoll.protocol.averaging.island import Island
 from atoll.protocol.averaging.replica import CARRY, Applied
+from atoll.protocol.averaging.snapshot import Snapshot
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.vectors import release
 from atoll.protocol.diloco.overlap import STRETCH, Merge, Overlap, left
 from atoll.protocol.engine.shared.context import Context
-from atoll.protocol.rules.commits import contributed, number_of
+from atoll.protocol.rules.commits import number_of
+from atoll.protocol.rules.counting.contributions import contributed
 from atoll.protocol.wire.messages import Body
 
 from .island_control import IslandControl

@@ -27,8 +27,7 @@ from .leader_election import LeaderElection
 from .peer_progress import PeerProgress
 from .roster_review import omits_most
 from .wait_log import WaitLog
-from .who_calls import Candidate, Situation, Wait, our_turn, what_is_due
-from .who_calls import Due as Due
+from .who_calls import Candidate, Due, Situation, Wait, our_turn, what_is_due
 
 MEETING = PUBLISH_EVERY + 2 * READ_EVERY[1]
 """Extra seconds that a peer without a head waits, while others claim one, before it begins the chain anew. Peers

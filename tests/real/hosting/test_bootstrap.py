@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from atoll.bootstrap import roles
-from atoll.bootstrap.entry import IDENTITY_FILE, PORT_FILE, BootstrapOptions, Run, run_bootstrap
+from atoll.bootstrap.entry import IDENTITY_FILE, PORT_FILE, Run, run_bootstrap
+from atoll.bootstrap.options import BootstrapOptions
 from atoll.protocol.base.errors import WrongRun
 from atoll.protocol.libp2p.peers.peer_cache import FILE
 from atoll.protocol.libp2p.transport import HivemindTransport

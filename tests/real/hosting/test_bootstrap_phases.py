@@ -13,7 +13,7 @@ import pytest
 from blake3 import blake3
 
 from atoll.node.data.pinning import publish
-from atoll.node.models.config import DataConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.monitor.run_client import RunClient
 from atoll.node.organiser import tickets
 from atoll.protocol.archive.upload import upload

@@ -16,7 +16,8 @@ from atoll.node.data.pinning import publish
 from atoll.node.islands.process_island import TrainerProcess
 from atoll.node.islands.ranks.world import World
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
+from atoll.node.models.config import InnerConfig, read_model_table
+from atoll.node.models.data_config import DataConfig
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.runtime.session import open_session
 from atoll.node.training.learner import Learner

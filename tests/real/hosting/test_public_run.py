@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from atoll.node.data.pinning import publish
-from atoll.node.models.config import DataConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.protocol.wire.identity import load_identity
 from tests.support.hosting import free_port
 

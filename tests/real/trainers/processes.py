@@ -14,7 +14,8 @@ import pytest
 
 from atoll.node.islands.process_island import TrainerProcess
 from atoll.node.islands.trainer import watchdog
-from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+from atoll.node.models.config import InnerConfig, ModelConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.tensor_specs import tensor_specs
 from atoll.node.monitor.events import Event
 from atoll.protocol.base import child_process

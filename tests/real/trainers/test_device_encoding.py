@@ -27,13 +27,15 @@ from atoll.node.islands.process_island import TrainerProcess
 from atoll.node.islands.trainer import base_worker
 from atoll.node.islands.trainer import supervisor as trainer_module
 from atoll.node.islands.trainer import worker as worker_module
-from atoll.node.islands.trainer.channel import Failed, Reading, Ready, line, to_parent
-from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+from atoll.node.islands.trainer.channel import Failed, Reading, Ready, to_parent
+from atoll.node.models.config import InnerConfig, ModelConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.tensor_specs import count_parameters, tensor_specs
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.protocol.averaging.device_encoder import Encoded, Outcome
 from atoll.protocol.averaging.replica import Replica
 from atoll.protocol.base import child_process
+from atoll.protocol.base.child_process import line
 from atoll.protocol.base.errors import ResourceError, StateError
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.global_state import GlobalState

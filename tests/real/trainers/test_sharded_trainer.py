@@ -18,7 +18,8 @@ from atoll.node.islands.ranks.world import open_world
 from atoll.node.islands.ranks.world_options import Endpoint, WorldOptions
 from atoll.node.islands.trainer import supervisor
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+from atoll.node.models.config import InnerConfig, ModelConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.training.evaluate import Evaluator
 from atoll.node.training.learner import Learner
 from atoll.protocol.base.errors import ResourceError

@@ -22,7 +22,8 @@ from atoll.node.islands.trainer import base_supervisor, restarts, watchdog
 from atoll.node.islands.trainer import supervisor as module
 from atoll.node.islands.trainer.base_worker import NICENESS
 from atoll.node.islands.trainer.child import DIES_FIRST
-from atoll.node.models.config import DataConfig, ModelConfig
+from atoll.node.models.config import ModelConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.tensor_specs import tensor_specs
 from atoll.protocol.averaging.island import Run
 from atoll.protocol.base import child_process

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from atoll.protocol.averaging.roster_builder import make_roster
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.base.rates import Caps
-from atoll.protocol.engine.trigger.round_trigger import Due
+from atoll.protocol.engine.trigger.who_calls import Due
 from atoll.protocol.rules.commits import make_body, verify_commit
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.offenders import clipped_of

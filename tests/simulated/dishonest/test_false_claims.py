@@ -13,13 +13,14 @@ import msgspec
 import pytest
 
 from atoll.protocol.engine.peer import Peer
-from atoll.protocol.engine.trigger.round_trigger import Due
+from atoll.protocol.engine.trigger.who_calls import Due
 from atoll.protocol.rules.averaged_chunk import hash_chunk
-from atoll.protocol.rules.commits import bitmap, make_body
+from atoll.protocol.rules.commits import make_body
+from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.rules.leader_order import rank
-from atoll.protocol.sync.server import PROTOCOL as SYNC
-from atoll.protocol.sync.server import Wait
+from atoll.protocol.sync.messages import PROTOCOL as SYNC
+from atoll.protocol.sync.messages import Wait
 from atoll.protocol.wire.control_messages import (
     Aborted,
     Ballot,

@@ -12,8 +12,10 @@ from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.phases.late_start import LateStart
 from atoll.protocol.rules.averaged_chunk import hash_chunk, pack
-from atoll.protocol.rules.commits import Position, bitmap, make_body, position_of
+from atoll.protocol.rules.commits import make_body, position_of
+from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.rules.deadline import deadline_seconds
+from atoll.protocol.rules.position import Position
 from atoll.protocol.wire.control_messages import Control, Heard, Report
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import (

@@ -15,7 +15,7 @@ from atoll.protocol.averaging.reducer import Reducer
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.base.rates import Caps
 from atoll.protocol.engine.matchmaking import coordinator
-from atoll.protocol.rules.commits import members_in
+from atoll.protocol.rules.counting.contributions import members_in
 from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import Limit, Pace, Partition, Portion, decode, encode

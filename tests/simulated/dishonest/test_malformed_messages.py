@@ -15,7 +15,8 @@ from atoll.protocol.averaging.round import Round
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.rules.averaged_chunk import hash_chunk
-from atoll.protocol.rules.commits import bitmap, make_body
+from atoll.protocol.rules.commits import make_body
+from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.wire.control_messages import Ballot, Committed, Control, Heard, Join, Reassign, Report, SignedRoster
 from atoll.protocol.wire.identity import FastSigner, Signer
 from atoll.protocol.wire.messages import (

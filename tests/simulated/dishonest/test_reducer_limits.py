@@ -13,15 +13,17 @@ from typing import Any
 import numpy as np
 import pytest
 
+from atoll.protocol.averaging.aggregators import WINDOW
 from atoll.protocol.averaging.all_reduce import HELLO_LIMIT, PROTOCOL, Hello, Progress, exchange
-from atoll.protocol.averaging.reducer import WINDOW, Reducer
+from atoll.protocol.averaging.reducer import Reducer
 from atoll.protocol.base.errors import Fault, StreamClosed
 from atoll.protocol.codecs import Codec, averages_codec, get_codec
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.merging import Merging
 from atoll.protocol.rules.averaged_chunk import unpack
-from atoll.protocol.rules.commits import members_in
-from atoll.protocol.sim.network import SimNetwork, SimTransport
+from atoll.protocol.rules.counting.contributions import members_in
+from atoll.protocol.sim.host import SimTransport
+from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.wire.messages import GENESIS, Member, Partition, Roster, decode
 from atoll.protocol.wire.transport import Stream
 from tests.support.patching import override

@@ -19,12 +19,12 @@ from atoll.protocol.averaging.all_reduce import PROTOCOL, Hello
 from atoll.protocol.averaging.reducing.partition_work import PartitionWork
 from atoll.protocol.base.digest import BytesLike
 from atoll.protocol.base.errors import TransportError
-from atoll.protocol.engine.catch_up import MAX_DONORS
 from atoll.protocol.engine.peer import Peer
-from atoll.protocol.engine.rounds.round_runner import EARLY_EACH
+from atoll.protocol.engine.plan_download import MAX_DONORS
+from atoll.protocol.engine.rounds.round_routing import EARLY_EACH
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.anchor_gossip import exchange
-from atoll.protocol.sync.server import Heads, Request, Response
+from atoll.protocol.sync.messages import Heads, Request, Response
 from atoll.protocol.wire.control_messages import (
     Aborted,
     Ballot,

@@ -18,7 +18,8 @@ import pytest
 
 from atoll.protocol.averaging.round import Round
 from atoll.protocol.rules.averaged_chunk import hash_chunk, pack, unpack
-from atoll.protocol.rules.commits import bitmap, make_body
+from atoll.protocol.rules.commits import make_body
+from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.wire.control_messages import Ballot, Control, Reassign
 from atoll.protocol.wire.messages import Body, ChunkEntry, Commit, Partition, Vote, hash_of, vote_bytes
 from atoll.protocol.wire.transport import PeerId

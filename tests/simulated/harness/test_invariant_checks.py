@@ -12,8 +12,8 @@ import msgspec
 import numpy as np
 import pytest
 
-from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.averaging.replica import Replica
+from atoll.protocol.averaging.snapshot import Snapshot
 from atoll.protocol.base import waits
 from atoll.protocol.engine.training.island_control import IslandControl
 from atoll.protocol.engine.training.island_update import IslandUpdate, Stake, Way

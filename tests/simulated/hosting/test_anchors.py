@@ -9,9 +9,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from atoll.node.monitor.run_client import Snapshot
+from atoll.node.monitor.snapshot import Snapshot
 from atoll.node.organiser.anchor import Found, find
-from atoll.protocol.sim.network import SimTransport
+from atoll.protocol.sim.host import SimTransport
 from atoll.protocol.sync.anchor_gossip import PROTOCOL, Bring, exchange
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.anchor import Anchor, seal_anchor

@@ -14,7 +14,7 @@ from atoll.node.hosting.retune import apply
 from atoll.node.hosting.tuner import Outcome, Request
 from atoll.node.monitor.phase_history import describe_history, history_of
 from atoll.node.organiser.steering.changes import Change
-from atoll.node.organiser.steering.permission import propose_withdrawal
+from atoll.node.organiser.steering.withdrawal import propose_withdrawal
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.phases.consenting import Answer, ask_consent
 from atoll.protocol.phases.gossip import fetch_phases

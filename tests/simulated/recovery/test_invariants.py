@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.averaging.round import Round
+from atoll.protocol.averaging.snapshot import Snapshot
 from atoll.protocol.base.event_log import missing
 from atoll.protocol.engine.shared.penalties import Role
 from atoll.protocol.engine.trigger.call_state import Invitation

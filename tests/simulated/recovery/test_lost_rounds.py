@@ -10,7 +10,7 @@ import pytest
 from atoll.protocol.engine.matchmaking.coordinator import Coordinator
 from atoll.protocol.engine.rounds.round_runner import RoundRunner
 from atoll.protocol.engine.shared.penalties import Role
-from atoll.protocol.engine.trigger.round_trigger import Due
+from atoll.protocol.engine.trigger.who_calls import Due
 from atoll.protocol.wire.messages import hash_of
 from tests.support.patching import override
 

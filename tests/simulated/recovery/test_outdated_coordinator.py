@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from atoll.protocol.sync.server import GetHeads, Heads, Request, Response, Wait
+from atoll.protocol.sync.messages import GetHeads, Heads, Request, Response, Wait
 from atoll.protocol.wire.control_messages import Committed, Control, Heard, Invite, Refuse, Report
 from atoll.protocol.wire.messages import GENESIS, NO_DIGEST, Head, encode
 from atoll.protocol.wire.transport import PeerId

@@ -11,7 +11,7 @@ from atoll.protocol.averaging.round import Round
 from atoll.protocol.engine.commits.apply_commit import CommitApplier
 from atoll.protocol.engine.matchmaking.coordinator import Coordinator
 from atoll.protocol.engine.rounds.round_runner import RoundRunner
-from atoll.protocol.rules.commits import contributed
+from atoll.protocol.rules.counting.contributions import contributed
 from atoll.protocol.wire.control_messages import Aborted, Ping
 from atoll.protocol.wire.messages import hash_of
 

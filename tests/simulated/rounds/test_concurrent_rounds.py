@@ -11,23 +11,16 @@ import numpy as np
 import pytest
 
 from atoll.protocol.averaging.all_reduce import Progress
-from atoll.protocol.averaging.island import Snapshot
 from atoll.protocol.averaging.reducing.partition_work import PartitionWork
 from atoll.protocol.averaging.round import Round
+from atoll.protocol.averaging.snapshot import Snapshot
 from atoll.protocol.base.errors import PeerMisbehaved, RoundAborted
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.engine.peer import Peer
-from atoll.protocol.rules.commits import (
-    Position,
-    check_body,
-    check_child,
-    check_roster,
-    make_body,
-    parent_of,
-    position_of,
-)
+from atoll.protocol.rules.commits import check_body, check_child, check_roster, make_body, parent_of, position_of
 from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.position import Position
 from atoll.protocol.rules.round_slots import slot_of
 from atoll.protocol.wire.control_messages import Invite
 from atoll.protocol.wire.identity import FastSigner

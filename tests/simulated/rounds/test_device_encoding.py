@@ -14,7 +14,7 @@ from atoll.node.islands.encoding.device_replica import DeviceReplica
 from atoll.protocol.averaging.round import Round
 from atoll.protocol.base.errors import RoundAborted
 from atoll.protocol.codecs import get_codec
-from atoll.protocol.rules.commits import members_in
+from atoll.protocol.rules.counting.contributions import members_in
 from atoll.protocol.wire.messages import Commit
 from tests.support.patching import override
 

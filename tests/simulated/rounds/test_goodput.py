@@ -9,7 +9,7 @@ from statistics import median
 import pytest
 
 from atoll.protocol.membership import seats, uplink_probe
-from atoll.protocol.rules.commits import contributed
+from atoll.protocol.rules.counting.contributions import contributed
 from atoll.protocol.wire.messages import hash_of
 
 from ...churn import parse

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from atoll.protocol.averaging.roster_builder import make_roster
-from atoll.protocol.engine.trigger.round_trigger import Due
+from atoll.protocol.engine.trigger.who_calls import Due
 from atoll.protocol.rules.cost import shares_of
 from atoll.protocol.rules.deadline import SLOWEST, deadline_seconds
 from tests.support.patching import override

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from atoll.protocol.membership.bandwidth import Rates
-from atoll.protocol.rules.commits import members_in
+from atoll.protocol.rules.counting.contributions import members_in
 from atoll.protocol.wire.messages import Body
 
 from .. import island

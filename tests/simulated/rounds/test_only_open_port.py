@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from atoll.protocol.engine.trigger.round_trigger import Due
+from atoll.protocol.engine.trigger.who_calls import Due
 
 from ..support.elastic_swarms import BATCH, STEPS, TOKENS, contributors, play, until
 from ..support.home_links import homes

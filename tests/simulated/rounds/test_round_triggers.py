@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from atoll.protocol.averaging.contribution import Contribution
-from atoll.protocol.averaging.island import Snapshot
+from atoll.protocol.averaging.snapshot import Snapshot
 from tests.support.patching import override
 
 from ..faults import Chaos

@@ -12,8 +12,9 @@ from atoll.node.monitor.run_client import RunClient
 from atoll.node.monitor.solo_commits import AGAIN, SinglePeerCommits
 from atoll.protocol.base.errors import NetworkError
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.sim.network import SimTransport
-from atoll.protocol.sync.server import MANIFEST_PROTOCOL, manifest_handler, serve_manifest
+from atoll.protocol.sim.host import SimTransport
+from atoll.protocol.sync.messages import MANIFEST_PROTOCOL
+from atoll.protocol.sync.server import manifest_handler, serve_manifest
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
 from atoll.protocol.wire.messages import GENESIS, Head

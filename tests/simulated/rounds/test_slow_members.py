@@ -12,8 +12,8 @@ from atoll.protocol.averaging.reducer import Reducer
 from atoll.protocol.averaging.reducing.partition_work import PartitionWork
 from atoll.protocol.base.rates import Caps
 from atoll.protocol.engine.training.island_control import IslandControl
-from atoll.protocol.rules.commits import members_in
-from atoll.protocol.rules.pace import Load
+from atoll.protocol.rules.cost import Load
+from atoll.protocol.rules.counting.contributions import members_in
 from atoll.protocol.wire.messages import hash_of
 from tests.support.patching import override
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from atoll.protocol.rules.commits import members_in
+from atoll.protocol.rules.counting.contributions import members_in
 from atoll.protocol.wire.messages import Commit, hash_of
 
 from ...hostile import (

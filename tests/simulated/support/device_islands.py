@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from atoll.node.islands.encoding.device_replica import DeviceReplica
 from atoll.protocol.averaging import device_encoder as protocol
-from atoll.protocol.averaging.island import Snapshot
+from atoll.protocol.averaging.snapshot import Snapshot
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.rules.manifest import Manifest

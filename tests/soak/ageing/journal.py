@@ -6,7 +6,8 @@ import contextlib
 import re
 from collections import Counter, defaultdict
 
-from atoll.node.monitor.events import EVENT_FILE, EventTail
+from atoll.node.monitor.events import EventTail
+from atoll.protocol.base.event_log import EVENT_FILE
 from atoll.protocol.wire.cursor import Cursors
 
 from ...recomputed_averages import read_commit

@@ -24,7 +24,8 @@ from atoll.node.monitor.events import read_events
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.sim.network import SimNetwork, SimTransport
+from atoll.protocol.sim.host import SimTransport
+from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.sync.anchor_gossip import exchange
 from atoll.protocol.wire.anchor import Anchor, seal_anchor
 from atoll.protocol.wire.identity import Ed25519Signer, FastSigner

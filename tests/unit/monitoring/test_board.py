@@ -8,7 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from atoll.monitoring.board import Board
-from atoll.monitoring.history import CURVE_POINTS, HISTORY_FILE, History
+from atoll.monitoring.curves import CURVE_POINTS
+from atoll.monitoring.history import HISTORY_FILE, History
 from atoll.monitoring.updates import About, FailureRow, LossRow, MetricRow, Update
 from atoll.protocol.membership.names import NameBook
 from atoll.protocol.watch import credits as credits_module

@@ -17,7 +17,7 @@ from atoll.__main__ import run
 from atoll.node.data.loader import open_samples
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.files import looking_in
-from atoll.node.organiser.drafts.manifest_draft import verify
+from atoll.node.organiser.drafts.manifest_verify import verify
 from atoll.protocol.rules.manifest import Manifest
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "v2"

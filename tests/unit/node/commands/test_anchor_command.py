@@ -12,7 +12,8 @@ import pytest
 from atoll.node.organiser.anchor import Found, bring, find
 from atoll.protocol.base.errors import NetworkError, UsageError
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.sim.network import SimNetwork, SimTransport
+from atoll.protocol.sim.host import SimTransport
+from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.sync.anchor_gossip import Anchors
 from atoll.protocol.sync.server import StateServer
 from atoll.protocol.wire.anchor import Anchor, seal_anchor

@@ -19,10 +19,10 @@ import pytest
 from atoll import __main__ as command_line
 from atoll import __version__, early
 from atoll.bootstrap import entry
-from atoll.node.commands.options.arguments import read_address, where_to_listen
 from atoll.node.monitor import status
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.runtime import daemon
+from atoll.node.runtime.joining import read_address, where_to_listen
 from atoll.node.runtime.options import NodeOptions
 from atoll.node.swarm.launch import Interrupted
 from atoll.protocol.base.errors import DataError, NetworkError, StateError, UsageError

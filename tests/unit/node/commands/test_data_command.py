@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from atoll.__main__ import run
-from atoll.bootstrap.entry import load_run
+from atoll.bootstrap.options import load_run
 from atoll.bootstrap.sharing import missing_files, shared_data
 from atoll.node.commands.data import reporting
 from atoll.node.data import pinning

@@ -8,7 +8,8 @@ import pytest
 from atoll.__main__ import run
 from atoll.node.data.loader import open_samples
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import DataConfig, read_model_table
+from atoll.node.models.config import read_model_table
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.export import load, save
 from atoll.node.training.generate import Answerer, answer
 from atoll.protocol.rules.manifest import Manifest

@@ -401,7 +401,7 @@ def test_the_default_batch_is_large_enough_for_muon(new, preset):
 
 
 def test_the_wsd_schedule_is_flat_until_its_last_fifth_and_needs_a_newer_protocol(new):
-    from atoll.node.training.optim import rate
+    from atoll.node.training.schedule import rate
 
     manifest = new("--preset 10m --decay wsd --protocol 3 --no-robust --no-group-scaling")
     config = InnerConfig.from_table(manifest.inner)

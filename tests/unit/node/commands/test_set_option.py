@@ -15,8 +15,8 @@ from atoll.node.swarm.budget import Costs
 from atoll.node.swarm.template import fitted, template
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.toml_writer import toml_value
-from atoll.protocol.rules.manifest_sections import TuningSection
 from atoll.protocol.rules.tables.audit_section import AuditSection
+from atoll.protocol.rules.tables.tuning_section import TuningSection
 
 PEER = "12D3KooWEf4pGWFL3233RVpMdZF32GuJjH7D7JWxJkCqX7qxVgxq"
 NEW = "manifest new --force"

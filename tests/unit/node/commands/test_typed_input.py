@@ -13,11 +13,11 @@ import pytest
 import typer.main
 
 from atoll.__main__ import app, run
-from atoll.node.commands.options.arguments import read_address
 from atoll.node.compare.study import read_study
 from atoll.node.organiser.drafts import manifest_defaults, manifest_verify
 from atoll.node.organiser.drafts.manifest_draft import draft, new_manifest, read_draft
 from atoll.node.organiser.drafts.unused_settings import unused_settings
+from atoll.node.runtime.joining import read_address
 from atoll.node.swarm.options import SwarmOptions
 from atoll.node.swarm.template import template
 from atoll.protocol.base.errors import UsageError

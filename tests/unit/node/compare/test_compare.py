@@ -23,14 +23,16 @@ import atoll
 from atoll.node.compare import report as reports
 from atoll.node.compare.analysis import Terms, curve, survey
 from atoll.node.compare.command import CompareOptions, _alone, _finder, chosen, read, run_compare
+from atoll.node.compare.jobs import SWEEP_SEED, Job, aa_row, baseline_row, job
 from atoll.node.compare.link import Link, Transfer, pack_transfers, unpack_transfers, wall_times
 from atoll.node.compare.lowrank import LowRank, gains, largest_rank
 from atoll.node.compare.results import REAL_SOURCES, SOURCES, Results, code_version
+from atoll.node.compare.rows import Row, Study, changed
 from atoll.node.compare.runner import Runner
 from atoll.node.compare.scenario import Scenario
-from atoll.node.compare.simulate import round_ticks
 from atoll.node.compare.statistics import adding, interval, paired, t_quantile
-from atoll.node.compare.study import SWEEP_SEED, Job, Row, Study, aa_row, baseline_row, changed, job, read_study
+from atoll.node.compare.study import read_study
+from atoll.node.compare.ticks import round_ticks
 from atoll.node.organiser.drafts.manifest_draft import draft, new_manifest
 from atoll.protocol.base.errors import ConfigError, ManifestError, StateError, UsageError
 from atoll.protocol.diloco.initial_weights import TensorSpec
@@ -898,7 +900,7 @@ def unhashed(modules: str, sources: tuple[str, ...]) -> set[str]:
     root = Path(atoll.__file__).parent.resolve()
     hashed = {path.resolve() for pattern in sources for path in root.glob(pattern)}
     imported = {Path(name).resolve() for name in said.stdout.split()}
-    aliases = ("__init__.py", "_moved.py", "_old_attributes.py")
+    aliases = ("__init__.py",)
     return {"/".join(path.parts[-2:]) for path in imported - hashed if path.name not in aliases}
 
 

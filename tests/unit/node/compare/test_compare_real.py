@@ -11,10 +11,11 @@ from typing import Any, cast
 import pytest
 
 from atoll.node.compare import real
+from atoll.node.compare.jobs import Job
 from atoll.node.compare.real import _Nodes
+from atoll.node.compare.rows import Row
 from atoll.node.compare.runner import _take
 from atoll.node.compare.scenario import Scenario
-from atoll.node.compare.study import Job, Row
 from atoll.node.models import export as checkpoint
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.swarm.launch import relayed

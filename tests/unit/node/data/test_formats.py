@@ -6,7 +6,8 @@ import struct
 import pytest
 
 from atoll.node.data.faults import find_faults
-from atoll.node.data.formats.documents import NoTextColumn, check_features, find_columns
+from atoll.node.data.formats.columns import NoTextColumn
+from atoll.node.data.formats.documents import check_features, find_columns
 from atoll.node.data.formats.examples import PREFERENCE, Example
 from atoll.node.data.formats.report import MAX_ENTRIES, Report
 from atoll.node.data.formats.streams import Source

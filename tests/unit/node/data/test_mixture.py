@@ -18,7 +18,8 @@ from atoll.node.data.mixture import Mixture, Position, counts, positions_after
 from atoll.node.data.pinning import read_pinned
 from atoll.node.data.shards import schedule_of
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import DataConfig, read_model_table
+from atoll.node.models.config import read_model_table
+from atoll.node.models.data_config import DataConfig
 from atoll.node.organiser.steering.changes import Change, revise
 from atoll.node.organiser.steering.proposal import Proposal
 from atoll.protocol.base.errors import AtollError

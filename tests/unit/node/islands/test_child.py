@@ -21,7 +21,7 @@ from atoll.node.islands.trainer.base_worker import lacks_room
 from atoll.node.islands.trainer.channel import Grant
 from atoll.node.islands.trainer.supervisor import SKIPS_BEFORE_WARNING, Supervisor
 from atoll.node.islands.trainer.worker import Worker
-from atoll.node.models.config import DataConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.training.microbatch import out_of_memory
 from atoll.protocol.base.errors import ResourceError
 

@@ -22,7 +22,8 @@ from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.diloco.overlap import Merge, Overlap, move
 from atoll.protocol.diloco.staleness import shorten
 from atoll.protocol.rules.averaged_chunk import hash_chunk, pack
-from atoll.protocol.rules.commits import bitmap, make_body
+from atoll.protocol.rules.commits import make_body
+from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.rules.load_balancing import split_parts
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Body, ChunkEntry, Member, Roster, hash_of

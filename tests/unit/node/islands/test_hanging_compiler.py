@@ -12,7 +12,8 @@ import pytest
 from atoll.node.islands.process_island import TrainerProcess
 from atoll.node.islands.trainer import base_supervisor
 from atoll.node.islands.trainer.channel import Compiling, Ready, TrialEnded
-from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+from atoll.node.models.config import InnerConfig, ModelConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base import child_process
 
 MODEL = ModelConfig.from_table({"width": 32, "heads": 2, "kv_heads": 2, "ffn": 64, "layers": 1, "context": 32})

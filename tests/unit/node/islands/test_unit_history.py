@@ -11,7 +11,8 @@ from atoll.node.islands.process_island import TrainerProcess
 from atoll.node.islands.trainer import unit_history
 from atoll.node.islands.trainer.channel import Frozen
 from atoll.node.islands.trainer.step_report import StepReport, stop_clock
-from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+from atoll.node.models.config import InnerConfig, ModelConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.protocol.rules.manifest_checks import MAX_FRAGMENTS
 from atoll.protocol.rules.statements import max_spans

@@ -23,7 +23,7 @@ from atoll.node.islands.trainer.watchdog import (
     cpu_usage,
     first_limit,
 )
-from atoll.node.models.config import DataConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.protocol.sim.network import SimNetwork
 from tests.stopping import stop
 

@@ -22,7 +22,8 @@ from atoll.node.islands.ranks.world_options import Endpoint, WorldOptions, read_
 from atoll.node.islands.trainer import restarts, supervisor
 from atoll.node.islands.trainer.channel import Failed
 from atoll.node.models import files
-from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+from atoll.node.models.config import InnerConfig, ModelConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.training import device
 from atoll.node.training.fallbacks import OVERFLOWS, TOO_LARGE_IN_FLOAT32
 from atoll.protocol.base.errors import DataError, NetworkError, ResourceError, UsageError

@@ -10,13 +10,15 @@ import pytest
 import torch
 
 from atoll.node.models import transformer as model_module
-from atoll.node.models.config import DataConfig, InnerConfig, ModelConfig
+from atoll.node.models.config import InnerConfig, ModelConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.device_batch import DeviceBatch
 from atoll.node.models.network import Outputs
 from atoll.node.models.presets import PRESETS
 from atoll.node.models.tensor_specs import count_parameters, matrices, tensor_specs
 from atoll.node.models.transformer import Transformer
-from atoll.node.training.learner import Learner, choose_device
+from atoll.node.training.device import choose_device
+from atoll.node.training.learner import Learner
 from atoll.protocol.base.errors import ManifestError, ResourceError
 from atoll.protocol.diloco.initial_weights import theta0
 from tests.support.losses import loss_on

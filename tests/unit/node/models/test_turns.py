@@ -12,7 +12,7 @@ import transformers
 
 from atoll.node.data.loader import open_samples
 from atoll.node.models.catalog import spec_of
-from atoll.node.organiser.drafts.manifest_defaults import Tables
+from atoll.node.organiser.drafts.given import Tables
 from atoll.node.organiser.drafts.manifest_verify import verify
 from atoll.node.organiser.drafts.model_turns import new_run, with_markers
 from atoll.node.organiser.drafts.run_settings import RunSettings

@@ -10,7 +10,7 @@ from typing import Any
 from rich.console import Console
 
 from atoll.node.monitor.console import ConsoleEcho, LogStyle
-from atoll.node.monitor.run_client import Snapshot
+from atoll.node.monitor.snapshot import Snapshot
 from atoll.node.monitor.status import render
 from atoll.protocol.base.event_log import missing
 from atoll.protocol.wire.address import RunAddress

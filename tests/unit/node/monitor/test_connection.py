@@ -9,7 +9,7 @@ from msgspec.structs import replace as change
 from rich.cells import cell_len
 
 from atoll.node.commands import export
-from atoll.node.monitor.console import describe_progress
+from atoll.node.monitor.event_lines import describe_progress
 from atoll.node.monitor.offline import LASTS, OfflineDetector
 from atoll.node.monitor.status import _local_lines
 from atoll.node.monitor.transfers import LINK_EVERY

@@ -13,18 +13,17 @@ from typing import Any
 import msgspec
 import pytest
 
-from atoll.node.monitor.console import (
+from atoll.node.monitor.console import PROGRESS_EVERY, ConsoleEcho, LogStyle
+from atoll.node.monitor.event_lines import (
+    _LINES,
+    _LINES_WITH_STEP,
     ALONE,
     BELOW_QUORUM,
-    PROGRESS_EVERY,
-    ConsoleEcho,
-    LogStyle,
     describe,
     describe_progress,
     describe_use,
 )
-from atoll.node.monitor.event_lines import _LINES, _LINES_WITH_STEP
-from atoll.node.monitor.run_client import Snapshot
+from atoll.node.monitor.snapshot import Snapshot
 from atoll.node.monitor.status import BEGINS, CROWDED, _local_lines
 from atoll.protocol.base.event_log import missing
 from atoll.protocol.wire.anchor import Anchor

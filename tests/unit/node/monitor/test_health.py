@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from atoll.node.monitor.events import EVENT_FILE
 from atoll.node.monitor.health import check_health
 from atoll.node.monitor.status import shortcomings
+from atoll.protocol.base.event_log import EVENT_FILE
 from atoll.protocol.membership.admission import ASK_EVERY, REMIND_EVERY
 
 from .snapshots import PEER, snapshot

@@ -11,7 +11,8 @@ from atoll.node.monitor import join_diagnostics as looking
 from atoll.node.monitor.join_diagnostics import Reasons, in_words, tell_reasons
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.libp2p.peers.run_handshake import NO_PART, STREAMS, Serves, ask_which, which_handler
-from atoll.protocol.sim.network import SimNetwork, SimTransport
+from atoll.protocol.sim.host import SimTransport
+from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.wire.messages import encode
 from atoll.protocol.wire.transport import Stream
 

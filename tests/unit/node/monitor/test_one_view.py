@@ -15,7 +15,8 @@ from atoll.monitoring.history import HISTORY_FILE, History
 from atoll.monitoring.metrics import RunCollector
 from atoll.monitoring.stored import was_diverged
 from atoll.monitoring.view.vote import Vote
-from atoll.node.monitor.run_client import RunClient, Snapshot
+from atoll.node.monitor.run_client import RunClient
+from atoll.node.monitor.snapshot import Snapshot
 from atoll.node.swarm.ledger import Ledger, NodeRow
 from atoll.protocol.base.errors import TransportError
 from atoll.protocol.sim.network import SimNetwork

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from atoll.node.monitor.console import describe, is_outdated
+from atoll.node.monitor.event_lines import describe, is_outdated
 from atoll.node.monitor.health import check_health
 
 PAUSED = {"event": "phase", "phase": 1, "kind": "pause", "state": "paused", "outer_step": 5, "rounds": 9}

@@ -14,8 +14,9 @@ from atoll.node.organiser.steering import live_run
 from atoll.node.organiser.steering.changes import Change, revise, with_same_budget
 from atoll.node.organiser.steering.live_run import check_owner
 from atoll.node.organiser.steering.proposal import Proposal
+from atoll.protocol.archive.restore_points import describe_ranges
 from atoll.protocol.base.errors import AtollError, UsageError
-from atoll.protocol.phases.base_choice import agreed, describe_ranges
+from atoll.protocol.phases.base_choice import agreed
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.identity import Ed25519Signer

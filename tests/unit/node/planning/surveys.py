@@ -13,10 +13,11 @@ from atoll.monitoring.compute.work import Work
 from atoll.monitoring.updates import CommitRow
 from atoll.node.monitor.survey import Survey
 from atoll.node.organiser.drafts.new_draft import make_draft
+from atoll.node.planning.job import Job, Settings
 from atoll.node.planning.live.swarm import CARD
 from atoll.node.planning.machines import Machine
 from atoll.node.planning.planner import PlanOptions, plan_for_host
-from atoll.node.planning.prediction import Job, Settings, predict
+from atoll.node.planning.prediction import predict
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.watch.links import LinkStatus
 

@@ -12,7 +12,7 @@ from atoll.__main__ import run
 from atoll.node.data.mixture import Epoch
 from atoll.node.models.config import ModelConfig
 from atoll.node.organiser.drafts import scaling
-from atoll.node.organiser.drafts.fine_tuning import Examples
+from atoll.node.organiser.drafts.examples import Examples
 from atoll.node.organiser.drafts.model_choice import ModelChoice
 from atoll.node.planning import given_settings, report
 from atoll.node.planning.planner import PlanOptions, plan_for_host

@@ -9,12 +9,13 @@ import pytest
 from atoll.node.organiser.drafts.new_draft import make_draft
 from atoll.node.planning import overview
 from atoll.node.planning.formats import is_sparse_useful
+from atoll.node.planning.job import MFU
 from atoll.node.planning.learning import planned_loss
 from atoll.node.planning.live import report
 from atoll.node.planning.live.choices import Choice, choices
 from atoll.node.planning.live.tuning import tune
 from atoll.node.planning.planner import PlanOptions, make_plan, plan_for_host
-from atoll.node.planning.prediction import MFU, predict
+from atoll.node.planning.prediction import predict
 from atoll.node.planning.traffic import monthly_traffic
 from atoll.node.planning.traffic_budget import TrafficBudget
 from atoll.protocol.base.errors import UsageError

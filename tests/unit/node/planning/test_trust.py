@@ -7,9 +7,9 @@ import pytest
 from atoll.__main__ import run
 from atoll.node.organiser.drafts.new_draft import make_draft
 from atoll.node.planning import report
+from atoll.node.planning.job import MFU
 from atoll.node.planning.learning import learning_speed
 from atoll.node.planning.planner import PlanOptions, make_plan
-from atoll.node.planning.prediction import MFU
 from atoll.protocol.base.units import parse_rate
 from atoll.protocol.codecs import get_codec
 from tests.support import tiny_models

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
 from atoll.protocol.pipeline.whole import StageState, WholeModel
-from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.phases import Phase
+from atoll.protocol.rules.position import Position
 from atoll.protocol.wire.messages import Head
 
 MODEL = {"width": 16, "layers": 1, "heads": 2, "kv_heads": 2, "ffn": 32, "context": 64}

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from atoll.node.islands.stage_process import TrainerLost
+from atoll.node.islands.trainer.stage_supervisor import TrainerLost
 from atoll.node.models import export as checkpoints
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, read_model_table

@@ -14,7 +14,7 @@ from atoll.node.data.cache import ShardCache
 from atoll.node.data.index import Index
 from atoll.node.data.pinning import pin_sharded, read_pinned, sharded_table
 from atoll.node.data.tokens.tokenizer import ByteTokenizer
-from atoll.node.models.config import DataConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.runtime.fetching import data_feed, data_sharing, download_progress
 from atoll.node.runtime.fetching.data_feed import open_feed
 from atoll.node.runtime.fetching.data_sharing import SharedData

@@ -10,7 +10,7 @@ import pytest
 from atoll.node.data.cache import ShardCache
 from atoll.node.data.index import Index, IndexedFile, Shard
 from atoll.node.data.mixing.interleaving import Interleaving
-from atoll.node.models.config import DataConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.runtime.fetching.data_feed import DataFeed
 from atoll.protocol.sync.file_list import FilePiece
 

@@ -10,7 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import DataConfig, InnerConfig, read_model_table
+from atoll.node.models.config import InnerConfig, read_model_table
+from atoll.node.models.data_config import DataConfig
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.runtime import life
 from atoll.node.runtime import session as sessions

@@ -14,7 +14,7 @@ from atoll.protocol.base import vectors
 from atoll.protocol.base.vectors import ROLES, Vectors
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.diloco.layout import ChunkLayout
-from atoll.protocol.rules.commits import Position
+from atoll.protocol.rules.position import Position
 from atoll.protocol.storage.store import Store
 from atoll.protocol.wire.messages import Head
 from tests.traced_memory import least_of_two, tracing

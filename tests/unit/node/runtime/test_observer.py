@@ -17,7 +17,7 @@ from atoll.node.runtime.model_follower import ModelFollower
 from atoll.node.runtime.session_phases import SessionPhases
 from atoll.protocol.base.errors import DataUnavailable, ModelUnavailable, UsageError
 from atoll.protocol.pipeline.whole import WholeModel
-from atoll.protocol.rules.commits import Position
+from atoll.protocol.rules.position import Position
 from atoll.protocol.wire.messages import GENESIS, Head
 
 from .fake_peers import opening_peer

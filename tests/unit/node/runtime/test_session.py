@@ -13,18 +13,18 @@ from unittest.mock import AsyncMock, Mock
 import numpy as np
 import pytest
 
-from atoll.bootstrap.entry import load_run
+from atoll.bootstrap.options import load_run
 from atoll.node.runtime import exporter, peer_runner
-from atoll.node.runtime.daemon import saving_every
 from atoll.node.runtime.duties import reachability as duty
 from atoll.node.runtime.session import data_of
+from atoll.node.sizing.writes import saving_every
 from atoll.node.swarm.launch import text_of
 from atoll.protocol.base.errors import DataError, ManifestError, UsageError
 from atoll.protocol.base.vectors import Vectors
 from atoll.protocol.libp2p.nat import reachability
 from atoll.protocol.pipeline.network import ScopedTransport, StageNetwork
-from atoll.protocol.rules.commits import Position
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.position import Position
 from atoll.protocol.watch.credits import Credits
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.messages import Head

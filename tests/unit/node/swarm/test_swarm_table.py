@@ -14,12 +14,12 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from atoll.node.monitor.console import human_bytes
 from atoll.node.swarm.command import _by_hand, _join, _make_folder, _Run, _short_path
 from atoll.node.swarm.ledger import Ledger
 from atoll.node.swarm.options import SwarmOptions
-from atoll.node.swarm.table import Header, exit_text, human_count, human_time, line, remaining, render
+from atoll.node.swarm.table import Header, exit_text, line, remaining, render
 from atoll.protocol.base.event_log import missing
+from atoll.protocol.base.units import human_bytes, human_count, human_time
 from atoll.protocol.rules.manifest import Manifest
 
 MANIFEST = Manifest.make("demo", parameters=1000, theta0="00" * 32)

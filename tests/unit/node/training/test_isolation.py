@@ -15,14 +15,15 @@ import transformers
 from atoll.__main__ import run
 from atoll.node.data.samples import PADDING, Batch
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import DataConfig, InnerConfig
+from atoll.node.models.config import InnerConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.huggingface.balancing import has_balancing_loss
 from atoll.node.models.huggingface.hf_loading import trained_parameters
 from atoll.node.models.huggingface.hf_network import HFNetwork
 from atoll.node.models.isolation import ISOLATING, MULTIMODAL, can_isolate, is_isolating
 from atoll.node.models.loss import next_token_loss
 from atoll.node.models.staged import FAMILIES
-from atoll.node.organiser.drafts.manifest_draft import Tables
+from atoll.node.organiser.drafts.given import Tables
 from atoll.node.sizing.device import Settings, activation_bytes
 from atoll.node.sizing.shape import ModelShape
 from atoll.node.training.device_model import to_device

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from atoll.node.data import load
-from atoll.node.models.config import DataConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.training import ngram
 from atoll.node.training.ngram import ngram_losses
 

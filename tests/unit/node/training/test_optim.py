@@ -19,8 +19,9 @@ from atoll.node.models.loss import cross_entropy
 from atoll.node.models.tensor_specs import count_parameters
 from atoll.node.models.transformer import Transformer
 from atoll.node.training import optim
-from atoll.node.training.optim import AdamW, InnerOptimizer, Muon, build_adamw, orthogonalise, progress_of_run, rate
+from atoll.node.training.optim import AdamW, InnerOptimizer, Muon, build_adamw, orthogonalise
 from atoll.node.training.optim8bit import AdamW8bit
+from atoll.node.training.schedule import progress_of_run, rate
 from atoll.protocol.base.errors import ResourceError
 
 

@@ -11,7 +11,8 @@ import transformers
 
 from atoll.node.data.samples import Batch
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.config import DataConfig, InnerConfig
+from atoll.node.models.config import InnerConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.loss import next_token_loss
 from atoll.node.sizing.passes import grouped_passes, pass_lengths
 from atoll.node.training.blocks import blocks_of

@@ -10,7 +10,7 @@ from atoll.protocol.archive.restore_points import RestorePoints
 from atoll.protocol.archive.restorer import Restorer, Tip, rebuild, stretches_of
 from atoll.protocol.base.disk import MemoryDisk
 from atoll.protocol.base.errors import PeerMisbehaved
-from atoll.protocol.rules.commits import START
+from atoll.protocol.rules.position import START
 from atoll.protocol.wire.messages import Commit, encode
 
 from ...runchain import Run

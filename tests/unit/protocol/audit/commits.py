@@ -1,6 +1,6 @@
 """Commits of an audited run, in which members state their samples."""
 
-from atoll.protocol.rules.commits import bitmap
+from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.wire.messages import (
     GENESIS,
     NO_DIGEST,

@@ -3,7 +3,7 @@
 import pytest
 
 from atoll.protocol.audit.samples import SampleBook
-from atoll.protocol.rules.commits import START, Position
+from atoll.protocol.rules.position import START, Position
 from atoll.protocol.rules.statements import has_valid_statement, max_spans, statement_of
 from atoll.protocol.wire.control_messages import Join
 from atoll.protocol.wire.messages import (

@@ -9,13 +9,16 @@ import numpy as np
 
 from atoll.protocol.averaging.checks import Checks
 from atoll.protocol.averaging.replica import Replica
-from atoll.protocol.averaging.round import Round, Surroundings
+from atoll.protocol.averaging.round import Round
+from atoll.protocol.averaging.round_state import Surroundings
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.membership.messenger import Messenger
 from atoll.protocol.rules.averaged_chunk import hash_chunk, pack
-from atoll.protocol.rules.commits import START, bitmap, make_body
+from atoll.protocol.rules.commits import make_body
+from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.position import START
 from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import GENESIS, ChunkEntry, Member, Roster, hash_of

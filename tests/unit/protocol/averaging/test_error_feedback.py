@@ -22,8 +22,10 @@ from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.diloco.lowrank import Factors, LowRankLayout
 from atoll.protocol.diloco.overlap import Merge, Overlap, move
 from atoll.protocol.rules.averaged_chunk import hash_chunk, pack, unpack
-from atoll.protocol.rules.commits import START, Position, bitmap, make_body
+from atoll.protocol.rules.commits import make_body
+from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.position import START, Position
 from atoll.protocol.wire.messages import Body, ChunkEntry, Member, Roster, hash_of
 
 SIZE, CHUNK, PEERS = 700, 256, 3

@@ -7,7 +7,7 @@ from atoll.protocol.averaging.inspection.free_riding import marks_of
 from atoll.protocol.averaging.inspection.magnitudes import Gauge
 from atoll.protocol.rules.attestation import Mark
 from atoll.protocol.rules.averaged_chunk import pack
-from atoll.protocol.rules.commits import bitmap
+from atoll.protocol.rules.counting.contributions import bitmap
 
 from ..rules.counted_runs import commit, run_of
 

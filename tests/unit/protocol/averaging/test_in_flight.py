@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from atoll.protocol.averaging.accounts import Accounts
 from atoll.protocol.averaging.in_flight import Answer, Brought, Flight, Flights
-from atoll.protocol.averaging.island import Progress, Snapshot
+from atoll.protocol.averaging.island import Progress
+from atoll.protocol.averaging.snapshot import Snapshot
 from atoll.protocol.diloco.overlap import left
 from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.rules.manifest import Manifest

@@ -11,7 +11,7 @@ import pytest
 
 from atoll.protocol.averaging import link_meter
 from atoll.protocol.membership.bandwidth import Account, Reading
-from atoll.protocol.rules.commits import bitmap
+from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.wire.messages import GENESIS, ChunkEntry, Limit, Member, Pace, Partition, Portion, Roster
 
 SLOW = 4

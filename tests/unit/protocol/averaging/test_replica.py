@@ -7,7 +7,7 @@ import pytest
 
 from atoll.protocol.diloco.outer_step import outer_step
 from atoll.protocol.rules.averaged_chunk import unpack
-from atoll.protocol.rules.commits import START
+from atoll.protocol.rules.position import START
 from tests.unit.runchain import Run, theta0
 
 

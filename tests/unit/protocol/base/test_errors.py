@@ -11,8 +11,9 @@ import pytest
 from atoll.protocol.base import errors
 from atoll.protocol.base.errors import AtollError, Fault, NetworkDown, StreamClosed, fault_of
 from atoll.protocol.membership.messenger import PROTOCOL, SPOKEN, Messenger
-from atoll.protocol.sim.network import SimNetwork, SimTransport
-from atoll.protocol.sync.server import Declined
+from atoll.protocol.sim.host import SimTransport
+from atoll.protocol.sim.network import SimNetwork
+from atoll.protocol.sync.client import Declined
 from atoll.protocol.wire.control_messages import Control, Ping
 from atoll.protocol.wire.messages import encode
 from atoll.protocol.wire.transport import PeerId, Stream

@@ -12,11 +12,14 @@ from rich.console import Console
 
 from atoll import __main__ as command_line
 from atoll.node.monitor.console import ConsoleEcho, LogStyle
-from atoll.node.monitor.events import EventLog, read_events
+from atoll.node.monitor.events import read_events
 from atoll.protocol.base.errors import PeerMisbehaved
+from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.base.printable import harmless, printable
-from atoll.protocol.sim.network import SimNetwork, SimTransport
-from atoll.protocol.sync.server import PROTOCOL, Declined, GetHeads, Heads, Refused, ask
+from atoll.protocol.sim.host import SimTransport
+from atoll.protocol.sim.network import SimNetwork
+from atoll.protocol.sync.client import Declined, ask
+from atoll.protocol.sync.messages import PROTOCOL, GetHeads, Heads, Refused
 from atoll.protocol.wire.messages import encode
 from atoll.protocol.wire.peer_records import Record
 from atoll.protocol.wire.transport import Stream

@@ -2,7 +2,8 @@
 
 import pytest
 
-from atoll.protocol.base.rates import Caps, format_rate, parse_rate
+from atoll.protocol.base.rates import Caps
+from atoll.protocol.base.units import format_rate, parse_rate
 
 
 @pytest.mark.parametrize(

@@ -9,9 +9,10 @@ from atoll.protocol.base.errors import PeerMisbehaved, VersionError
 from atoll.protocol.codecs import averages_codec, get_codec
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.averaged_chunk import check, pack, size_limit
-from atoll.protocol.rules.commits import bitmap
+from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.rules.deadline import deadline_seconds, encoded_size
-from atoll.protocol.rules.manifest import Manifest, with_version
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.tables.defaults import with_version
 from atoll.protocol.wire.messages import Member
 
 from .manifests import MEMBERS, SIZE, manifest

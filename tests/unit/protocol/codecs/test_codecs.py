@@ -23,7 +23,7 @@ from atoll.protocol.codecs import (
     kernels_numba,
 )
 from atoll.protocol.codecs import get_codec as named
-from atoll.protocol.rules.manifest import CodecSection
+from atoll.protocol.rules.tables.codec_section import CodecSection
 
 from .vectors import (
     ALL,

@@ -12,7 +12,7 @@ from atoll.protocol.codecs import CODECS, averages_codec
 from atoll.protocol.diloco.fragments import make_layout
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.averaged_chunk import check, clipping_of, hash_chunk, largest_limit, pack, unpack
-from atoll.protocol.rules.commits import bitmap
+from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.rules.deadline import encoded_size
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Member

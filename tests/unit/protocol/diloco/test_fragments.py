@@ -11,7 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from atoll.protocol.averaging.accounts import Accounts, early
-from atoll.protocol.averaging.island import Progress, Snapshot
+from atoll.protocol.averaging.island import Progress
+from atoll.protocol.averaging.snapshot import Snapshot
 from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.diloco.fragments import make_layout, pack
 from atoll.protocol.diloco.global_state import GlobalState

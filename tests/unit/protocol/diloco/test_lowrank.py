@@ -31,9 +31,10 @@ from atoll.protocol.diloco.lowrank import (
     project,
     segments,
 )
-from atoll.protocol.rules.commits import START, Position, check_body, check_child, check_roster, make_body, position_of
+from atoll.protocol.rules.commits import check_body, check_child, check_roster, make_body, position_of
 from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.position import START, Position
 from atoll.protocol.wire.messages import Body, Head, Limit, Member, Roster, decode, encode, hash_of
 
 ROOT = Path(__file__).parents[4]

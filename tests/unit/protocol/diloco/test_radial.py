@@ -24,8 +24,10 @@ from atoll.protocol.diloco.fragments import make_layout
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.diloco.radial import BLOCK, Directions, Norms, Radial, bounded, outsized, read, scales, squares
 from atoll.protocol.rules.averaged_chunk import check, hash_chunk, pack, size_limit, unpack
-from atoll.protocol.rules.commits import START, bitmap, make_body
+from atoll.protocol.rules.commits import make_body
+from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.position import START
 from atoll.protocol.wire.messages import Body, ChunkEntry, Member, Roster, hash_of
 from tests.simulated.merged import expected
 

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from atoll.protocol.averaging.accounts import Accounts
-from atoll.protocol.averaging.island import Snapshot
+from atoll.protocol.averaging.snapshot import Snapshot
 from atoll.protocol.diloco.fragments import make_layout
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.diloco.staleness import Stale, shorten

@@ -8,7 +8,7 @@ from typing import Any
 from atoll.protocol.engine.heads.head_tracker import HeadTracker
 from atoll.protocol.engine.plan_download import having
 from atoll.protocol.membership.backoff import Backoff
-from atoll.protocol.sync.fetcher import Plan
+from atoll.protocol.sync.plan import Plan
 from atoll.protocol.wire.messages import Head, Member
 from atoll.protocol.wire.transport import PeerId
 

@@ -17,7 +17,8 @@ from atoll.protocol.engine.shared.past_rosters import RECENT, PastRosters
 from atoll.protocol.engine.shared.penalties import Penalties, Role
 from atoll.protocol.engine.trigger.call_state import CallState
 from atoll.protocol.engine.trigger.leader_election import LeaderElection
-from atoll.protocol.engine.trigger.round_trigger import Due, RoundTrigger
+from atoll.protocol.engine.trigger.round_trigger import RoundTrigger
+from atoll.protocol.engine.trigger.who_calls import Due
 from atoll.protocol.rules.cost import Relay
 from atoll.protocol.sim.loop import run
 from atoll.protocol.wire.control_messages import MAX_FAILURES, Busy, Invite, Join, Refuse, Release

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from atoll.protocol.engine.plan_download import Overruled, PlanDownload
-from atoll.protocol.sync.fetcher import Plan
+from atoll.protocol.sync.plan import Plan
 
 from .contexts import head_at
 

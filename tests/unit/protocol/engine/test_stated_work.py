@@ -5,7 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from atoll.protocol.averaging.island import Progress, Snapshot
+from atoll.protocol.averaging.island import Progress
+from atoll.protocol.averaging.snapshot import Snapshot
 from atoll.protocol.engine.training.island_control import IslandControl
 from atoll.protocol.engine.trigger.peer_progress import PeerProgress
 from atoll.protocol.wire.control_messages import Invite

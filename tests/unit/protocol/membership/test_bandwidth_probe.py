@@ -33,7 +33,8 @@ from atoll.protocol.membership.bandwidth_probe import (
     Prober,
     Quota,
 )
-from atoll.protocol.sim.network import SimNetwork, SimTransport
+from atoll.protocol.sim.host import SimTransport
+from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.wire.transport import PeerId, Stream
 
 MBIT = 125e3

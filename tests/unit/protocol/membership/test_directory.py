@@ -6,7 +6,8 @@ import asyncio
 from typing import Any
 
 from atoll.protocol.membership.directory import MAX_KNOWN, Directory
-from atoll.protocol.sim.network import SimNetwork, SimTransport
+from atoll.protocol.sim.host import SimTransport
+from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import GENESIS
 from atoll.protocol.wire.peer_records import Record

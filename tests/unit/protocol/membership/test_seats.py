@@ -12,8 +12,10 @@ import pytest
 from atoll.protocol.engine.shared.past_rosters import PastRosters
 from atoll.protocol.membership.directory import Directory, Known
 from atoll.protocol.membership.seats import is_unseated, may_yield, wait_for_seat
-from atoll.protocol.rules.commits import Position, bitmap, make_body
+from atoll.protocol.rules.commits import make_body
+from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.position import Position
 from atoll.protocol.sim.loop import run
 from atoll.protocol.wire.messages import ChunkEntry, Head, Member, Partition, Roster
 from atoll.protocol.wire.peer_records import Record

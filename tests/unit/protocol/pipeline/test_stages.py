@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from atoll.protocol.pipeline.census import Census
 from atoll.protocol.pipeline.whole import Assembly, StageState, WholeModel
-from atoll.protocol.rules.commits import START
+from atoll.protocol.rules.position import START
 from atoll.protocol.rules.stages import model_digest, stage_run_id
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.messages import GENESIS

@@ -1,8 +1,10 @@
 """A small run of four members, and its commits, with numbers that can be checked by hand."""
 
-from atoll.protocol.rules.commits import Position, bitmap, check_body, check_child, make_body
+from atoll.protocol.rules.commits import check_body, check_child, make_body
+from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.position import Position
 from atoll.protocol.wire.messages import ChunkEntry, Head, Member, Partition, Roster, hash_of
 
 EVERY = 400

@@ -2,9 +2,11 @@
 
 from typing import Literal, get_args, get_origin
 
-from atoll.node.models.config import AnyModelConfig, DataConfig, InnerConfig
+from atoll.node.models.config import AnyModelConfig, InnerConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.protocol.rules.field_marks import fields_of
-from atoll.protocol.rules.manifest import OPTIONAL, Manifest
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.tables.canonical_form import OPTIONAL
 from atoll.protocol.rules.versions import CHOICES, FEATURES, NEWEST_PROTOCOL, lowest_version
 
 from ....releases.released import COMMITS, PROTOCOLS

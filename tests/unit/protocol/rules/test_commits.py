@@ -9,7 +9,8 @@ import msgspec
 import pytest
 
 from atoll.protocol.base.errors import PeerMisbehaved
-from atoll.protocol.rules.commits import bitmap, check_roster, members_in, new_votes, verify_commit
+from atoll.protocol.rules.commits import check_roster, new_votes, verify_commit
+from atoll.protocol.rules.counting.contributions import bitmap, members_in
 from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.wire.messages import Commit, Head, Limit, Member, Partition, Roster, Vote, hash_of
 from tests.unit.runchain import Run

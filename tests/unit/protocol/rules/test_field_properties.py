@@ -9,8 +9,9 @@ from atoll.node.organiser.drafts.settings import NEW_RUN
 from atoll.node.organiser.steering.changes import BELONGING
 from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.rules.field_marks import fields_of
-from atoll.protocol.rules.manifest import OPTIONAL, Manifest
+from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import FIXED
+from atoll.protocol.rules.tables.canonical_form import OPTIONAL
 from atoll.protocol.rules.versions import FEATURES, TYPED_TABLES, Feature
 from atoll.protocol.wire.identity import Ed25519Signer
 

@@ -9,11 +9,13 @@ from msgspec.structs import replace
 from atoll.protocol.base.errors import ManifestError, PeerMisbehaved
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.rules.averaged_chunk import check_all, hash_chunk, pack
-from atoll.protocol.rules.commits import START, bitmap, check_body, check_child, make_body, position_of
+from atoll.protocol.rules.commits import check_body, check_child, make_body, position_of
+from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.rules.deadline import deadline_seconds
 from atoll.protocol.rules.group_share import MAX_TAGS, TURNS, capacity, group_share
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.offenders import clipped_of, judged_of, standings
+from atoll.protocol.rules.position import START
 from atoll.protocol.wire.control_messages import Ballot
 from atoll.protocol.wire.messages import (
     TAG_BYTES,

@@ -17,7 +17,11 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from atoll.protocol.base.canonical_json import canonical_json, number
 from atoll.protocol.base.errors import ManifestError, SignatureError, VersionError
 from atoll.protocol.base.validation_errors import explain
-from atoll.protocol.rules.manifest import MAX_MANIFEST, NEWEST_PROTOCOL, Manifest, Scalars, suggested_chunk
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.manifest_file import MAX_MANIFEST
+from atoll.protocol.rules.tables.defaults import suggested_chunk
+from atoll.protocol.rules.tables.values import Scalars
+from atoll.protocol.rules.versions import NEWEST_PROTOCOL
 from atoll.protocol.wire.identity import Ed25519Signer, base58_encode, peer_id_of
 
 from .known_manifest import KNOWN, OWNER

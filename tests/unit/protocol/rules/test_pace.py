@@ -12,9 +12,9 @@ from atoll.protocol.engine.shared.link_report import LinkReport, _pacer
 from atoll.protocol.membership.bandwidth import Account, Rates, Reading
 from atoll.protocol.rules.attestation import expected_members
 from atoll.protocol.rules.commits import check_roster
-from atoll.protocol.rules.cost import Relay
+from atoll.protocol.rules.cost import Load, Relay
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.pace import Load, Slack, check_pace, course_of
+from atoll.protocol.rules.pace import Slack, check_pace, course_of
 from atoll.protocol.rules.round_times import times_of
 from atoll.protocol.wire.messages import GENESIS, Limit, Member, Pace, Portion, Roster, decode, encode
 

@@ -10,8 +10,10 @@ from msgspec.structs import replace
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.diloco.robust import FULL
 from atoll.protocol.rules.allotments import REST, allotted_to, cursor_before
-from atoll.protocol.rules.commits import START, bitmap, check_child, make_body, position_of
+from atoll.protocol.rules.commits import check_child, make_body, position_of
+from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.rules.counting.lease_accounts import ABSENCE, LEASES_HELD
+from atoll.protocol.rules.position import START
 from atoll.protocol.wire import cursor as cursors
 from atoll.protocol.wire.cursor import Account, Allotment, Cursor, leased_at
 from atoll.protocol.wire.messages import ChunkEntry, ExtendedBody, Member, Roster, decode, encode, hash_of

@@ -15,8 +15,9 @@ import pytest
 
 from atoll.protocol.base.errors import FrameTooLarge, PeerUnreachable, SimulationError, StreamClosed
 from atoll.protocol.sim.faults import Fault, Kind, inject, random_faults
+from atoll.protocol.sim.host import EPOCH, SimHost, SimTransport
 from atoll.protocol.sim.loop import current_process
-from atoll.protocol.sim.network import EPOCH, SimHost, SimNetwork, SimTransport
+from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.wire.transport import PeerId, Stream
 
 Handler = Callable[[Stream], Awaitable[None]]

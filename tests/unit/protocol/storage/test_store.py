@@ -18,7 +18,7 @@ from atoll.protocol.base.disk import Disk, FolderDisk, MemoryDisk
 from atoll.protocol.base.errors import CheckpointError, DiskFull, ResourceError, StateError, StateLocked
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.diloco.layout import ChunkLayout
-from atoll.protocol.rules.commits import START, Position
+from atoll.protocol.rules.position import START, Position
 from atoll.protocol.storage import commit_log as unlogged
 from atoll.protocol.storage.checkpoints import blob_span
 from atoll.protocol.storage.store import LOST, Loaded, Store

@@ -11,11 +11,14 @@ import pytest
 
 from atoll.protocol.base.disk import MemoryDisk
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.sim.network import SimNetwork, SimTransport
+from atoll.protocol.sim.host import SimTransport
+from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.storage.store import Store
 from atoll.protocol.sync.anchor_gossip import AnchorTracker
-from atoll.protocol.sync.fetcher import Fetcher, Plan
-from atoll.protocol.sync.server import Bodies, GetLineage, Request, Response, StateServer, Wait
+from atoll.protocol.sync.fetcher import Fetcher
+from atoll.protocol.sync.messages import Bodies, GetLineage, Request, Response, Wait
+from atoll.protocol.sync.plan import Plan
+from atoll.protocol.sync.server import StateServer
 from atoll.protocol.wire.anchor import Anchor, seal_anchor
 from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
 from atoll.protocol.wire.messages import GENESIS, Body, decode, encode, hash_of

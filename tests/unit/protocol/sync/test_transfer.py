@@ -30,18 +30,18 @@ from atoll.protocol.base.errors import (
     TransportError,
     WrongRun,
 )
-from atoll.protocol.rules.commits import START
-from atoll.protocol.sim.network import SimNetwork, SimTransport
+from atoll.protocol.rules.position import START
+from atoll.protocol.sim.host import SimTransport
+from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.storage.checkpoints import blob_span
 from atoll.protocol.storage.store import Store
-from atoll.protocol.sync.client import wait_for_manifest
-from atoll.protocol.sync.download import DownloadItem
-from atoll.protocol.sync.fetcher import RETRIES, Fetcher, Plan
-from atoll.protocol.sync.server import (
+from atoll.protocol.sync.client import Declined, ask, fetch_manifest, receive_response, wait_for_manifest
+from atoll.protocol.sync.download import RETRIES, DownloadItem
+from atoll.protocol.sync.fetcher import Fetcher
+from atoll.protocol.sync.messages import (
     PROTOCOL,
     Chain,
     Data,
-    Declined,
     GetBlob,
     GetChain,
     GetChunk,
@@ -49,17 +49,13 @@ from atoll.protocol.sync.server import (
     GetHeads,
     GetLineage,
     Heads,
-    Limits,
     Missing,
     Request,
     Response,
-    StateServer,
     Wait,
-    ask,
-    fetch_manifest,
-    manifest_handler,
-    receive_response,
 )
+from atoll.protocol.sync.plan import Plan
+from atoll.protocol.sync.server import Limits, StateServer, manifest_handler
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.messages import GENESIS, NO_DIGEST, Commit, Head, Vote, encode
 from atoll.protocol.wire.transport import PeerId, Stream, Transport
