@@ -140,7 +140,7 @@ def check_folder(folder: Path, manifest: Manifest) -> None:
     """Raise :class:`StateError` if a folder is the archive of another steerable run, whose first store may be gone."""
     with contextlib.suppress(ManifestError):
         kept = manifest.load(folder / MANIFEST_FILE)
-        if kept.access.steerable and kept.run_id != manifest.run_id:
+        if kept.is_steerable and kept.run_id != manifest.run_id:
             raise StateError(
                 f"{folder} holds the state of run {kept.run_id.hex()[:12]}, this is run {manifest.run_id.hex()[:12]}; "
                 "choose another folder with --state"
@@ -182,10 +182,7 @@ def describe_archive(archive: Archive, options: ArchiveOptions, folder: Path) ->
     with contextlib.suppress(UsageError):
         given = read_delegation(path, archive.peer.manifest, archive.peer.signer)
         expires, powers = given.delegation.expires, "anchor"
-        if (
-            may_pause(given, archive.peer.signer, archive.peer.manifest.owner)
-            and archive.peer.manifest.access.steerable
-        ):
+        if may_pause(given, archive.peer.signer, archive.peer.manifest.owner) and archive.peer.manifest.is_steerable:
             powers = "anchor, and to pause on divergence,"
         until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(min(expires, 1 << 35)))
         anchors = f"its delegation to {powers} {'ends' if expires > time.time() else 'ended'} on {until}"

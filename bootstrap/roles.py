@@ -70,7 +70,7 @@ class Roles:
                 await asyncio.sleep(0.2)
             self.log.write("state", state="serving")
         duties = [self._serve_phases(), self._until_removed()]
-        if self.options is not None and self.gossip.log.first.access.steerable:
+        if self.options is not None and self.gossip.log.first.is_steerable:
             duties.append(self._archive_phases(self.options))
         async with running(*duties) as tasks:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -129,7 +129,7 @@ class Roles:
         """Start the services of a phase, which ``stack`` ends, and return the functions to run as tasks."""
         manifest, options, signer = phase.manifest, self.options, self.signer
         transport, first = self.gossip.transport, self.gossip.log.first
-        if first.access.steerable:
+        if first.is_steerable:
             transport = ScopedTransport(transport, phase_prefix(manifest))
             stack.push_async_callback(transport.close)
         is_running = phase.state == "running" and phase.error is None
@@ -155,9 +155,9 @@ class Roles:
         chains, note = ChainKeepers(transport, signer, manifest, self.folder, keeper), ""
         if options is None and is_running:
             note = await chains.keep_anchors(self.log)
-        elif options is not None and not first.access.steerable:
+        elif options is not None and not first.is_steerable:
             note = await chains.archive(options, archive_events(self.log.write, self.warn), stack, self.pinned)
-        if options is None or not first.access.steerable:
+        if options is None or not first.is_steerable:
             self._announce(note)
         return [*duties, partial(self._look_at_records, chains), *chains.duties]
 

@@ -94,7 +94,7 @@ class FirstData(NamedTuple):
 
 def awaits_local_data(first: Manifest) -> bool:
     """Return whether a run begins without local data, and may get some later."""
-    return first.access.steerable and first.data.get("source") not in (*LOCAL_SOURCES, "private")
+    return first.is_steerable and first.data.get("source") not in (*LOCAL_SOURCES, "private")
 
 
 async def find_first_data(
@@ -113,7 +113,7 @@ async def find_first_data(
         if is_further_server:  # The data comes from the other bootstrap peers.
             return FirstData()
         # The owner can give new data only to a live run, so a peer that has served it before starts anyway.
-        if isinstance(error, DataChanged) and first.access.steerable and (run.folder / ADDRESS_FILE).exists():
+        if isinstance(error, DataChanged) and first.is_steerable and (run.folder / ADDRESS_FILE).exists():
             return FirstData(changed_file=error.file)
         raise
 

@@ -78,4 +78,4 @@ def _obstacle_of(manifest: Manifest) -> str:
         return manifest.audit_obstacle
     if manifest.protocol < AUDIT_PROTOCOL:
         return f"protocol {manifest.protocol}"
-    return "" if manifest.access.steerable else "access.steerable = false"
+    return "" if manifest.is_steerable else "access.steerable = false"

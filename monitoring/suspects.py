@@ -37,7 +37,7 @@ class Suspect(TypedDict):
 
 def removal_of(manifest: Manifest) -> str | None:
     """Return the command that removes the peer whose id is appended to it, or None if the run allows none."""
-    if manifest.access.steerable:
+    if manifest.is_steerable:
         return "atoll run ban ADDRESS --key owner.key"
     return "atoll ticket revoke ADDRESS --key owner.key" if manifest.access.has_tickets else None
 

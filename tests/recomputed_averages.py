@@ -166,7 +166,7 @@ class Means:
         found: Found,
     ) -> Iterator[str]:
         inside = list(payloads)
-        if self._manifest.round.is_checked:
+        if self._manifest.ruleset.is_checked:
             chunk = bytes([chunk[0] - ATTESTED]) + chunk[1 : detach(chunk)[0]]
             order = order if inside else None  # A reducer discards an average of too few members.
         if order is not None and sorted(order) != inside:

@@ -120,7 +120,7 @@ class Chain:
         weight = manifest.merging.total(seal.members, contributors)
         clipped = bytes(len(contributors)) if manifest.round.robust else None
         chunk = pack(index, bitmap(contributors, MEMBERS), weight, self._replica.averages.encode(mean), None, clipped)
-        if not manifest.round.is_checked:
+        if not manifest.round.robust:
             return chunk
         chunk = bytes([chunk[0] + ATTESTED]) + chunk[1:]
         inputs = self._random.bytes(32)  # Only the members of a round can check this hash of its contributions.

@@ -16,7 +16,7 @@ async def share_data(server: Server) -> None:
         data.served.add(first.data.get("files"))
     if found.changed_file is not None:
         data.report_changed(first.data, found.changed_file)
-    if first.access.steerable:
+    if first.is_steerable:
         await data.start(server.run.signer, first)
     else:
         data.serve_stored()

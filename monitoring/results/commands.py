@@ -37,7 +37,7 @@ def extend_command(manifest: Manifest, shown_address: str) -> str | None:
 
     The learning rate has decayed by then, often to zero, so the command enters the schedule again at its middle.
     """
-    if not manifest.access.steerable:
+    if not manifest.is_steerable:
         return None
     rounds = max(manifest.budget.rounds // 2, LEAST_EXTENSION)
     return f"atoll run extend {shown_address} --key owner.key --rounds {rounds} inner.schedule_done={RESTART}"

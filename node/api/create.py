@@ -134,7 +134,7 @@ def create_run(
         | ({} if overlap is None else {"overlap": overlap}),
         "codec": {"name": codec},
         "budget": {"rounds": rounds},
-        "access": {"steerable": True, "admit": admit},
+        "access": {"admit": admit},
     }
     for table, values in (settings or {}).items():
         if table == "stages":
@@ -148,7 +148,7 @@ def create_run(
         peers = nodes
     has_link = asks_for_link(raw)
     given = _run_settings(with_tickets(raw), peers, quorum, is_batch_known=batch_size is not None)
-    is_steerable = bool(given.values.get("access.steerable"))
+    is_steerable = True  # TEMPORARY
     codec_name = given.values.get("codec.name")
 
     marks = _find_marks(tensors, {"trained": trained, "averaged": averaged, "local": local})
@@ -227,7 +227,7 @@ def _run_settings(
     check_rules(tables)
     # Without a divided batch, robust merging would cost fast honest peers most of their weight.
     given = RunSettings(as_values(tables)).with_defaults({"round.robust": peers is not None})
-    is_steerable = bool(given.values.get("access.steerable"))
+    is_steerable = True  # TEMPORARY
     if is_steerable:
         given = given.with_features()
     if peers is not None:
@@ -248,7 +248,7 @@ def _planned(given: RunSettings, model: Mapping[str, Scalar], *, is_batch_known:
     # The model's marks may have set a version, and the rules may need a higher one.
     full["protocol"] = max(full["protocol"], lowest_version(full))
     manifest = Manifest.from_dict(full)
-    if manifest.access.steerable:
+    if manifest.is_steerable:
         manifest = _counting_samples(manifest, given, is_batch_known=is_batch_known)
     manifest = given.with_merge_rule(manifest)
     verify(manifest)

@@ -17,7 +17,6 @@ from atoll.node.models.config import InnerConfig, read_model_table
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.tables.canonical_form import LATER, OPTIONAL
-from atoll.protocol.rules.versions import FEATURES
 
 from .division import seated
 from .rows import Row, changed
@@ -38,7 +37,31 @@ WITHOUT_EFFECT: Mapping[str, tuple[str, ...]] = {
 }
 """Manifest fields that do not affect a simulated run, and so stay out of its key. The ``round`` fields do affect
 real nodes."""
-NEWER = OPTIONAL.keys() & {(feature.section, feature.key) for feature in FEATURES if feature.version >= 4}
+NEWER = {
+    ("access", "banned"),
+    ("state", "exact"),
+    ("state", "selective"),
+    ("audit", "auditor"),
+    ("round", "helpers"),
+    ("tuning", "until"),
+    ("tuning", "max_tokens"),
+    ("tuning", "keep"),
+    ("round", "check"),
+    ("tuning", "changes"),
+    ("round", "strict"),
+    ("round", "reclaim"),
+    ("audit", "remove"),
+    ("tuning", "expires"),
+    ("round", "minority"),
+    ("round", "nodes"),
+    ("access", "steerable"),
+    ("tuning", "server"),
+    ("codec", "density"),
+    ("round", "allowance"),
+    ("round", "pace"),
+    ("budget", "by"),
+    ("audit", "pardoned"),
+}  # TEMPORARY
 """The fields that stored runs may lack. They stay out of a key while they have their defaults."""
 _PLAIN_ROUNDS = {
     "by": "steps", "every": 0, "overlap": 0, "merge": "carry", "eager": 0.5, "fragments": 1, "packing": "balanced",

@@ -74,7 +74,7 @@ class AuditStatus:
             return "by the server" if self.is_named_here else f"by {manifest.audit.auditor}"
         if manifest.audit_obstacle:
             return f"none, because {cannot_be_audited(manifest.audit_obstacle)}"
-        if not manifest.access.steerable:
+        if not manifest.is_steerable:
             return "none, because the run appoints no auditor and cannot be steered"
         if manifest.protocol < AUDIT_PROTOCOL:
             return f"none, because {cannot_be_audited(f'protocol {manifest.protocol}')}"
@@ -88,7 +88,7 @@ class AuditStatus:
         if manifest.access.admit == "earned" and is_unaudited and UNAUDITED_STRANGERS not in self.describe():
             blocks.append([f"{UNAUDITED_STRANGERS}."])
         is_decided = is_brief and not (self.was_trial and is_unaudited)
-        if is_decided or not manifest.access.steerable:
+        if is_decided or not manifest.is_steerable:
             return blocks
         command = f"atoll run audit {address} --key {key}"
         is_possible = manifest.protocol >= AUDIT_PROTOCOL and not manifest.audit_obstacle

@@ -94,7 +94,7 @@ def _copy_link(issues: list[Issue], run_id: bytes, secret: str | None, folder: H
 
 
 def _check_admission(manifest: Manifest, address: RunAddress, own: str) -> None:
-    if manifest.access.has_tickets and not manifest.access.steerable:
+    if manifest.access.has_tickets and not manifest.is_steerable:
         raise UsageError(
             f"the run {manifest.name} has tickets and cannot be steered, so its nodes cannot admit a new server; copy "
             "its manifest here, and specify each server in the other's --peer"

@@ -288,7 +288,7 @@ class Summary:
             blocks.append(["For the run to use this server, the owner signs:", fields["sign"]])
             if self.manifest.access.has_tickets and self.manifest.protocol < GRANTERS_PROTOCOL:
                 blocks.append(["Below protocol 5, it accepts only the invitations that are issued for its address."])
-        elif self.options.peer and not self.manifest.access.steerable:
+        elif self.options.peer and not self.manifest.is_steerable:
             blocks.append(["This run cannot be steered. A node uses this server once it starts with the new address."])
         if not fields["anchors"]:
             what = " in place of the other" if self.options.peer else ""
@@ -314,7 +314,7 @@ class Summary:
 
     @property
     def _pauses(self) -> bool:
-        return self.manifest.access.steerable and self.folder.is_delegated() and self.folder.may_pause(self.manifest)
+        return self.manifest.is_steerable and self.folder.is_delegated() and self.folder.may_pause(self.manifest)
 
     def _how_to_keep_running(self) -> list[str]:
         service = f"atoll host --state {shlex.quote(str(self.folder.path))} --service {service_manager() or 'compose'}"
@@ -351,7 +351,7 @@ class Summary:
         phase = self.folder.newest_phase()
         given = [text for texts in self.options.peer or () for text in texts.split(",")]
         is_further_server = bool(given) or own in phase.servers.removed
-        if not (self.manifest.access.steerable and is_further_server):
+        if not (self.manifest.is_steerable and is_further_server):
             return None
         if any(peer_of(text) == own for text in phase.bootstrap):
             return None

@@ -12,6 +12,7 @@ from typing import Any, Literal, Self
 from pydantic import Field, field_validator, model_validator
 
 from atoll.node.hub.access import REVISION
+from atoll.protocol.rules.versions import RETIRED
 from atoll.protocol.sync.locations import located
 
 from .table import Table, validated
@@ -34,7 +35,7 @@ MAX_TEMPLATE = 1 << 15
 MAX_SYSTEM_PROMPT = 1 << 14
 MAX_SOURCES = 64
 MAX_REHEARSAL = 0.75
-_OF_SHARDS = ("val_path", "val_tokens", "text_field", "columns", "epoch_units", "reader", "rehearsal", "hold_out")
+_OF_SHARDS = ("val_path", "val_tokens", "text_field", "columns", "epoch_units", "rehearsal", "hold_out")
 _POSITION = r"[0-9a-f]{12}:[0-9]{1,18}( [0-9]{1,18}\+[1-9][0-9]{0,17})*"
 _WEIGHT = r"([0-9]{1,15}\.?|[0-9]{0,15}\.[0-9]{1,20})(e-?[0-9])?"
 
@@ -96,8 +97,6 @@ class DataConfig(Table):
     """The commit of the Hub data set. Signing fills it in."""
     tokens_per_byte: float | None = Field(default=None, gt=0, le=100)
     """The expected tokens for each byte of a Hub file. By default it is estimated from the file format."""
-    examples: bool | None = None
-    """Whether conversations and prompts are kept whole, with all their fields and exact masks, and text gets BOS."""
     columns: str | None = None
     """The role of each column, as in prompt=question,completion=answer. By default the usual names are recognised."""
     loss_on: Literal["answers", "all"] | None = None
@@ -109,15 +108,6 @@ class DataConfig(Table):
     overlong: Literal["truncate", "drop"] | None = None
     """What happens to an example that is longer than the context: ``truncate`` (the default) or ``drop``."""
 
-    reader: int | None = Field(default=None, ge=2, le=NEWEST_READER)
-    """2 reads cards, and more writers and chat templates. 3 adds choices, nested answers and exact card patterns. 4
-    trains on no copy of a held-out row. 5 treats an answer of only white space as empty."""
-    sampling: int | None = Field(default=None, ge=1, le=3)
-    """2 mixes many files in every round, holds out text from the whole corpus, and starts every sequence of plain text
-    with the tokenizer's BOS. 3 also holds out at most a tenth of any file, and has the second converters."""
-    converters: int | None = Field(default=None, ge=2, le=NEWEST_CONVERTERS)
-    """Which converters turn local documents into text. 2 is the default with sampling = 3. A new run gets 4 if it has
-    files of a kind that these read better, such as PDFs, mail, web pages or a chat export."""
     mix_mb: int | None = Field(default=None, ge=1, le=1_000_000)
     """The most megabytes of a source's files that a node mixes at once. The default is 1000. A new run lowers it
     if its sources or epochs would otherwise cost too much disk space or traffic."""
@@ -142,6 +132,28 @@ class DataConfig(Table):
     too_small: bool | None = None
     """Whether a source can spare no validation data, so that this is trained too. Signing computes it. It is only
     used in the model card."""
+
+    # TEMPORARY
+    @model_validator(mode="before")
+    @classmethod
+    def _temporary(cls, table: Any) -> Any:
+        return {key: value for key, value in table.items() if f"data.{key}" not in RETIRED}
+
+    @property
+    def examples(self) -> bool:
+        return True
+
+    @property
+    def reader(self) -> int | None:
+        return 5 if self.is_sharded else None
+
+    @property
+    def sampling(self) -> int:
+        return 1 if self.source == "stdlib" else 3
+
+    @property
+    def converters(self) -> int | None:
+        return None if self.source == "stdlib" else 4
 
     @field_validator("columns")
     @classmethod

@@ -87,7 +87,7 @@ def history_of(log: PhaseLog) -> dict[str, Any]:
         "name": log.first.name,
         "unit": unit_of(log.first),
         "fill": fill_of(log.newest.manifest.data),
-        "steerable": log.first.access.steerable,
+        "steerable": log.first.is_steerable,
         "status": log.newest.state,
         "phases": [_phase(phase) for phase in log.phases],
         "announcements": [

@@ -177,7 +177,7 @@ class RunClient:
         others = [peer for peer in dict.fromkeys(others) if peer not in self._address.peer_ids]
         peers = [*self._address.peer_ids, *self._transport.random.sample(others, min(ASKED, len(others)))]
         has_answered = await fetch_phases(self._transport, log, peers, min(timeout, PATIENCE))
-        if log.first.access.steerable and not has_answered and self._log is None:
+        if log.first.is_steerable and not has_answered and self._log is None:
             raise NetworkError("no peer told whether the run has been changed; check that the bootstrap peer is up")
         self._log = log
         if auditor_of(log.newest):
@@ -360,7 +360,7 @@ class RunClient:
         return list((self._address if self._log is None else self._log.newest.address(self._address)).peer_ids)
 
     async def _lies(self) -> list[LieRow]:
-        is_checked = self._log is not None and any(one.manifest.round.is_checked for one in self._log.phases)
+        is_checked = self._log is not None and any(one.manifest.round.robust for one in self._log.phases)
         return await ask_lies(self._transport, dict.fromkeys(self.bootstrap)) if is_checked else []
 
     async def _snapshot(self, records: Iterable[Record], refused: int, patience: float) -> Snapshot:
@@ -467,7 +467,7 @@ class RunClient:
             snapshot,
             unit=unit_of(manifest),
             fill=fill_of(manifest.data),
-            is_steerable=manifest.access.steerable,
+            is_steerable=manifest.is_steerable,
             boxes=boxes,
         )
         if self._log is not None and (phase := self._log.newest).number:

@@ -61,7 +61,7 @@ def check_audit_book(stored: AuditBook, log: PhaseLog) -> tuple[AuditBook, list[
 async def check_served(transport: Transport, bootstrap: Iterable[PeerId], log: PhaseLog) -> Checked:
     """Download and verify the proofs that the bootstrap peers list. One that is not sent causes a warning."""
     checked, chains = Checked(), lies.chains_of(log.known.values())
-    if not any(chain.round.is_checked for chain in chains.values()):
+    if not any(chain.ruleset.is_checked for chain in chains.values()):
         return checked
     for peer, listed in (await lies.lies_by_peer(transport, dict.fromkeys(bootstrap))).items():
         # Only the phases that lead to the newest one are exchanged, so a rival's proof cannot be checked here.

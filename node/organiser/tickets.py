@@ -63,12 +63,12 @@ class TicketOffice:
         if is_public and self.manifest.access.admit != "earned":
             raise UsageError("only a run with --admit earned has public tickets; give --uses in place of --public")
         # A steerable run may get allowances in a later phase, and all its nodes can read such a ticket.
-        if speed > 1 and not (self.manifest.round.is_guarded or self.manifest.access.steerable):
+        if speed > 1 and not (self.manifest.round.is_guarded or self.manifest.is_steerable):
             raise UsageError(
                 f"the run {self.manifest.name} has no allowances (round.allowance with round.robust), so a ticket "
                 "cannot grant one; leave out --speed"
             )
-        max_speed = self.manifest.most_speed
+        max_speed = self.manifest.ruleset.max_speed
         if speed > max_speed:
             raise UsageError(f"--speed: a run with protocol {self.manifest.protocol} allows at most {max_speed}")
         self._check_room(2 * uses if is_public else uses, "lower --uses, or start a new run")
@@ -143,7 +143,7 @@ class TicketOffice:
         weakness = unchecked_speed(self.manifest, speed)
         if weakness is None:
             return []
-        if self.manifest.round.strict or not self.manifest.access.steerable:
+        if self.manifest.round.strict or not self.manifest.is_steerable:
             return [weakness]
         # This is the manifest of the first phase, so the owner may have made the change already.
         return [
@@ -252,7 +252,7 @@ async def open_office(
                 f'the run {manifest.name} has access.admit = "{manifest.access.admit}" and takes no tickets; make a '
                 "run with `atoll manifest new --admit ticket`"
             )
-        if manifest.access.steerable:
+        if manifest.is_steerable:
             address = (await client.phases(timeout)).newest.address(address)
         lifetime = partial(ticket_lifetime, client, timeout)
         office = TicketOffice(

@@ -79,7 +79,7 @@ class NodeOptions:
     finish: Finish = Finish.exit
     keep_every: float | None = None
     """Seconds between saves of uncommitted inner steps. 0 disables saving, and None uses
-    :func:`atoll.node.runtime.daemon.saving_every`.
+    :func:`atoll.node.sizing.writes.saving_every`.
     """
     keep_contributions: int = 0
     """The number of recent rosters whose contributions are stored for auditing."""

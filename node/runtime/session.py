@@ -200,7 +200,7 @@ def check_admitted(manifest: Manifest, peer: str, folder: Path, passes: Passes |
     """Raise :class:`NetworkError` if this peer is banned, or the manifest's access list leaves it out."""
     check_not_banned(manifest, peer, passes)
     if not manifest.admits(peer, passes):
-        address = "" if manifest.access.steerable else "the new address and "
+        address = "" if manifest.is_steerable else "the new address and "
         raise NetworkError(
             f"the run {manifest.name} admits only listed peers, and {peer} is not among them; ask its organiser to add "
             f"this peer id, and start again with {address}--state {shlex.quote(str(folder))}, which holds this identity"

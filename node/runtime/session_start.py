@@ -168,7 +168,7 @@ class _Start:
                 first = await wait_for_manifest(transport, address, timeout, self.options.box_pass)
         transport.add_runs(chain.run_id for chain in first.chains)
         phases = PhaseLog(first, signer)
-        if first.access.steerable:
+        if first.is_steerable:
             with contextlib.suppress(OSError):
                 phases = PhaseLog.read(self.folder, first, signer)
         return transport, phases
@@ -222,7 +222,7 @@ class _Start:
         read_model_table(first.model)
         if options.needs_data:
             require_known_model(first.model)
-            if not first.access.steerable or DataConfig.from_table(first.data).source == "private":
+            if not first.is_steerable or DataConfig.from_table(first.data).source == "private":
                 self._data_of(first)  # No later phase can help here.
         if not self.has_kept_manifest and (folder / "store").exists():
             with contextlib.ExitStack() as trial:  # This rejects the folder of another run, before anything is written.
@@ -272,7 +272,7 @@ class _Start:
             run=run,
             follows_page=self.follows_page,
         )
-        if first.access.steerable:
+        if first.is_steerable:
             session.steering = self._steering(transport, run)
         if manifest.stage_manifests:  # A peer may need only a part of the model, which open_chain fetches.
             session.store = open_store(self.stack, folder, manifest.chains[0], log)
@@ -308,7 +308,7 @@ def _kept_manifest(folder: Path, run_id: bytes) -> Manifest | None:
         manifest.check_signature()
     except ManifestError:
         return None
-    if manifest.run_id != run_id and manifest.access.steerable:
+    if manifest.run_id != run_id and manifest.is_steerable:
         raise StateError(
             f"{folder} belongs to another run ({manifest.name}, {manifest.run_id.hex()[:12]}…); choose another folder "
             "with --state"

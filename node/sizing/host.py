@@ -80,7 +80,7 @@ class HostSettings:
             encodes_on_device,
             processes,
             is_robust=rules.robust,
-            is_checked=rules.is_checked,
+            is_checked=rules.robust,
             is_rehearsing=bool(manifest.data.get("rehearsal")),
             is_audited=bool(manifest.audit.auditor),
         )

@@ -72,7 +72,7 @@ class RunSize:
             fragments=manifest.round.fragments,
             stages=manifest.stages.count,
             has_tickets=manifest.access.has_tickets,
-            is_steerable=manifest.access.steerable,
+            is_steerable=manifest.is_steerable,
             exact=manifest.state.exact,
             is_audited=bool(manifest.audit.auditor),
         )

@@ -48,7 +48,7 @@ class Influence:
             self.arrived[box] += averaged[number]
             self.merged[box] += averaged[number] * (1 - clipped)
             # Without checks, any member may have changed the model as a reducer.
-            if not manifest.round.is_checked or (member.weight and clipped < REJECTED):
+            if not manifest.ruleset.is_checked or (member.weight and clipped < REJECTED):
                 self._note_effect(box, step_before)
 
     def first_step(self, boxes: Collection[str]) -> int | None:

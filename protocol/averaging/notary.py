@@ -46,7 +46,7 @@ class Notary:
         self.roster = roster
         self.gauge = Gauge(manifest, roster)
         self.expected = expected_members(roster)
-        self.coefficient_size = coefficient_size(manifest.protocol)
+        self.coefficient_size = coefficient_size(manifest.ruleset)
         """The bytes of an attested coefficient, or 0 in a run whose reducers attest none."""
         self._fewest = manifest.round.contributors
         self._roster_id = hash_of(roster)

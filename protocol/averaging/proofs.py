@@ -91,7 +91,7 @@ def proof_limit(chain: Manifest) -> int:
     codec = get_codec(chain.codec.format)
     members = chain.round.max_group
     signed = max(signed_limit(own, elements, chain.merging) for own, elements in chain.layout.longest(codec))
-    per_member = signed + coefficient_size(chain.protocol) + _MEMBER_BYTES
+    per_member = signed + coefficient_size(chain.ruleset) + _MEMBER_BYTES
     return largest_limit(codec, chain.layout, members, chain.merging) + (members + 1) * per_member
 
 
@@ -101,7 +101,7 @@ def open_proof(data: bytes, chain: Manifest, verifier: Signer) -> Lie:
     Raises:
         PeerMisbehaved: The bytes do not prove that a reducer of this chain has lied.
     """
-    if not chain.round.is_checked:
+    if not chain.ruleset.is_checked:
         raise PeerMisbehaved("a proof for a chain whose reducers attest nothing")
     if len(data) > proof_limit(chain):
         raise PeerMisbehaved(f"a proof of {len(data)} bytes, where {proof_limit(chain)} are allowed")

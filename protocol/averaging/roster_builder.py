@@ -16,7 +16,8 @@ from atoll.protocol.rules.deadline import ASSUMED, deadline_seconds
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.pace import Pacing, Slack, choose_pace, most_slow
 from atoll.protocol.rules.statements import has_valid_statement
-from atoll.protocol.rules.versions import MERGING_PROTOCOL
+
+MERGING_PROTOCOL = 3  # TEMPORARY
 from atoll.protocol.wire.control_messages import Ballot, Join
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import (

@@ -62,7 +62,7 @@ class Round:
     ) -> None:
         state = RoundState(around, roster, signature, roster_id, theta)
         self.state = state
-        self.checker = Checker(state) if around.manifest.round.is_checked and roster.parts else None
+        self.checker = Checker(state) if around.manifest.round.robust and roster.parts else None
         self.work = PartitionWork(state, self.checker)
         self.reassigner = Reassigner(state, self.work)
         self.gatherer = Gatherer(state, self.work)

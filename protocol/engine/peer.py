@@ -437,7 +437,7 @@ class Peer:
             self.transport.guard(self._standing)
             await self.messenger.start()
             await self.transport.serve(REDUCE, self._runner.serve)
-            if self.manifest.round.is_checked:
+            if self.manifest.round.robust:
                 await self.transport.serve(EVIDENCE, self._runner.checks.evidence.serve)
             await self.donor.start()
             await self.guide.anchors.start()

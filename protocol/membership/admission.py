@@ -197,7 +197,7 @@ class TicketAdmission(Admission):
         is_named = self.is_bootstrap(own) or self.book.admits(own, self.now())
         if own in self.servers.removed:
             return True
-        return self._is_refused_by_server and self._manifest.access.steerable and not is_named
+        return self._is_refused_by_server and self._manifest.is_steerable and not is_named
 
     def is_full(self, ticket: Ticket) -> bool:
         """Return whether a ticket's badges are taken, or the owner has closed it by banning its key."""

@@ -151,7 +151,7 @@ class PhaseFollower:
         Raises:
             VersionError: This version cannot read the newest phase.
         """
-        if not self._log.first.access.steerable:
+        if not self._log.first.is_steerable:
             await run_phase(self.phase, self._transport)
             return self.phase
         async with self.following():
@@ -360,7 +360,7 @@ class PhaseFollower:
     @contextlib.asynccontextmanager
     async def attending(self, peer: Peer) -> AsyncIterator[None]:
         """Wrap ``peer.run()``. When the phase is superseded, the peer leaves, and this raises :class:`Superseded`."""
-        if not self._log.first.access.steerable:
+        if not self._log.first.is_steerable:
             yield
             return
         if self.is_superseded:

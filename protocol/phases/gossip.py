@@ -90,7 +90,7 @@ async def fetch_phases(
         with contextlib.suppress(TransportError):
             found[peer] = await exchange(transport, peer, log, timeout)
 
-    if log.first.access.steerable:
+    if log.first.is_steerable:
         await asyncio.gather(*(ask(peer) for peer in dict.fromkeys(peers) if peer != transport.peer_id))
         _configure(transport, log)
     return found
@@ -193,7 +193,7 @@ class PhaseGossip:
         self._tasks = Tasks()
 
     async def __aenter__(self) -> Self:
-        if self.log.first.access.steerable:
+        if self.log.first.is_steerable:
             self._disk = self._disks.open(FOLDER) if self._disks is not None else None
             with contextlib.suppress(OSError):
                 if self._disk is not None:
@@ -231,7 +231,7 @@ class PhaseGossip:
 
     async def refresh(self, timeout: float = 10.0) -> dict[PeerId, Summary]:
         """Compare records with the bootstrap peers and some others now, and return what those that answered hold."""
-        if not self.log.first.access.steerable:
+        if not self.log.first.is_steerable:
             return {}
         found = await fetch_phases(self.transport, self.log, self.peers(FANOUT // 4), timeout)
         await self._note()

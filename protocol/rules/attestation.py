@@ -20,7 +20,7 @@ from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.wire.messages import MAX_MEMBERS, Digest, Natural, Roster, Signature, decode, encode
 
 from .cost import links_of
-from .versions import COEFFICIENTS_PROTOCOL
+from .ruleset import Ruleset
 
 OVERHEAD = 128
 """The most bytes that an attestation adds to an averaged chunk, apart from its marks."""
@@ -84,9 +84,9 @@ def inputs_digest(signed: Iterable[tuple[bytes, bytes]], coefficients: bytes = b
     return blake3(encode(list(signed)) + coefficients).digest()
 
 
-def coefficient_size(protocol: int) -> int:
+def coefficient_size(ruleset: Ruleset) -> int:
     """Return the bytes in which a reducer attests each contribution's coefficient, or 0 if it attests none."""
-    return COEFFICIENT_BYTES if protocol >= COEFFICIENTS_PROTOCOL else 0
+    return COEFFICIENT_BYTES if ruleset.attests_coefficients else 0
 
 
 def expected_members(roster: Roster) -> frozenset[int]:

@@ -48,7 +48,6 @@ from .pace import check_pace
 from .position import Position
 from .round_slots import reach, slot_of
 from .statements import has_valid_statement
-from .versions import COUNTED_WEIGHT_PROTOCOL
 
 
 def position_of(body: Body, commit_id: bytes) -> Position:
@@ -172,7 +171,7 @@ def _added_weight(body: Body, manifest: Manifest, layout: ChunkLayout) -> int:
     """Return what a commit adds to the weight of its chain, by which forks are compared."""
     if len(body.seal.members) == 1:
         return 0  # One peer must never outweigh a swarm.
-    if manifest.protocol < COUNTED_WEIGHT_PROTOCOL:
+    if not manifest.ruleset.weighs_counted_work:
         return averaged_tokens(body.seal, body.chunks, layout)
     return sum(work.counted for work in work_of(body, manifest))
 
@@ -328,7 +327,7 @@ def _check_merge_record(body: Body, manifest: Manifest) -> None:
     earlier_groups = groups_before(body) if manifest.outer.group_scaling else ()
     fits_roster = len(body.clipped) == clipped_bytes and body.groups == groups_of(roster, earlier_groups, manifest)
     # Free riders are found from the marks in attestations, which only a run with checks has.
-    has_unfounded_free_riders = bool(body.idle) and not manifest.round.is_checked
+    has_unfounded_free_riders = bool(body.idle) and not manifest.ruleset.is_checked
     # A body with an empty record must use the short form, so that it has only one encoding.
     has_right_form = isinstance(body, ExtendedBody) == bool(body.clipped or body.groups)
     if not fits_roster or has_unfounded_free_riders or not has_right_form:

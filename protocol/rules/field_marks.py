@@ -1,6 +1,6 @@
-"""The properties of a manifest's fields, which are declared with them: ``robust: Annotated[bool, Since(3)]``.
+"""The properties of a manifest's fields, which are declared with them: ``chunk: Annotated[int, Fixed()]``.
 
-:class:`Since`, :class:`Fixed` and :class:`Written` are consensus. The other marks only guide the organiser's commands.
+:class:`Fixed` and :class:`Written` are consensus. The other marks only guide the organiser's commands.
 """
 
 from __future__ import annotations
@@ -13,24 +13,6 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
 T = TypeVar("T")
-
-
-@dataclass(frozen=True)
-class Since:
-    """The protocol version that the field needs. The other arguments are those of :class:`.versions.Feature`.
-
-    A field with choices names each of them in one mark: ``Since(1, ("open", "list")), Since(3, "ticket")``.
-    """
-
-    version: int
-    value: str | tuple[str, ...] | None = None
-    usual: int | None = None
-    above: int | None = None
-
-    @property
-    def choices(self) -> tuple[str, ...]:
-        """The values that the mark names. There are none if it is about the whole field."""
-        return (self.value,) if isinstance(self.value, str) else self.value or ()
 
 
 @dataclass(frozen=True)

@@ -38,6 +38,7 @@ from atoll.protocol.wire.transport import PeerId
 from .manifest_checks import (
     check_audits,
     check_combinations,
+    check_current,
     check_fragments,
     check_rank,
     check_tensors,
@@ -57,7 +58,6 @@ from .tables.settings import Settings
 from .tables.values import (
     Scalar,
 )
-from .versions import check_version, lowest_version
 
 
 class Manifest(Settings):
@@ -69,7 +69,7 @@ class Manifest(Settings):
     @model_validator(mode="after")
     def _consistent(self) -> Self:
         check_combinations(self)
-        check_version(self.model_dump(), self.protocol)
+        check_current(self)
         if self.tuning.server and self.tuning_obstacle:
             raise ValueError(
                 f"a server cannot tune a run with {self.tuning_obstacle}; leave out tuning.server, which "
@@ -239,7 +239,7 @@ class Manifest(Settings):
     def replace(self, **changes: Any) -> Manifest:
         """Return an unsigned copy with some fields changed: ``manifest.replace(name="x", budget={"rounds": 12})``.
 
-        Tables are merged, and other fields are replaced. The protocol version rises if a change needs a newer one.
+        Tables are merged, and other fields are replaced.
         """
         raw = self.model_dump(exclude={"owner", "signature"})
         for key, value in changes.items():
@@ -250,8 +250,6 @@ class Manifest(Settings):
             if key == "codec" and "version" not in value:  # Another codec may have another version.
                 del raw[key]["version"]
                 raw[key] = with_version(raw[key])
-        if "protocol" not in changes:
-            raw["protocol"] = max(self.protocol, lowest_version(raw))
         return Manifest.from_dict(raw)
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
@@ -349,8 +347,8 @@ class Manifest(Settings):
 
     @cached_property
     def has_boxes(self) -> bool:
-        """Whether the nodes of one machine may join as a box, which needs stages and protocol version 4."""
-        return self.whole.protocol >= 4 and self.whole.stages.count > 1
+        """Whether the nodes of one machine may join as a box, which needs stages."""
+        return self.ruleset.allows_boxes and self.whole.stages.count > 1
 
     def box_of(self, peer: str, passes: Passes | None = None) -> str:
         """Return the box of ``peer`` if the run has boxes and ``passes`` name one, or else ``peer`` itself."""

@@ -8,9 +8,9 @@ from __future__ import annotations
 from atoll.protocol.diloco.lowrank import LowRankLayout, largest_rank
 from atoll.protocol.diloco.radial import NORM_BYTES
 from atoll.protocol.wire.messages import MAX_CHUNKS, MAX_MEMBERS
-from atoll.protocol.wire.ticket import MAX_SPEED
 
 from .tables.settings import Settings
+from .versions import RETIRED
 
 MAX_FRAGMENTS = 64
 MAX_NORMS = 1 << 20
@@ -37,13 +37,23 @@ def check_combinations(manifest: Settings) -> None:
             'round.merge = "eager" previews the outer step of "nesterov" or "sgd", which outer.optimizer = '
             '"delayed-nesterov" does not take; use round.merge = "carry"'
         )
-    if rules.allowance > manifest.most_speed:
-        raise ValueError(f"round.allowance = {rules.allowance} needs protocol 5; the maximum is {MAX_SPEED}")
     batch = manifest.inner.get("batch")
     if rules.nodes and not (type(batch) is int and batch > 0):
         raise ValueError("round.nodes needs inner.batch, a whole number above 0")
     if manifest.budget.by == "tokens" and not (rules.by == "tokens" and rules.nodes):
         raise ValueError('budget.by = "tokens" needs round.by = "tokens" and round.nodes; set budget.by = "steps"')
+
+
+def check_current(manifest: Settings) -> None:
+    """Check that a manifest of today's protocol selects none of the rules of earlier ones."""
+    if manifest.is_outdated:
+        return
+    for name in RETIRED:
+        table, _, key = name.partition(".")
+        if dict(getattr(manifest, table)).get(key):
+            raise ValueError(f"{name} no longer exists, because every run has the newest rule; leave it out")
+    if manifest.round.robust and not manifest.round.allowance:
+        raise ValueError("round.robust needs round.allowance of at least 1; the usual value is 1")
 
 
 def check_audits(manifest: Settings) -> None:
@@ -55,8 +65,6 @@ def check_audits(manifest: Settings) -> None:
             f"a run with {manifest.audit_obstacle} cannot be audited; leave out audit.auditor, which "
             "`atoll run audit --off` does in a live run"
         )
-    if manifest.audit.remove and not manifest.access.steerable:
-        raise ValueError("audit.remove needs access.steerable, so that the owner can undo a removal; leave it out")
 
 
 def _check_earned_seats(manifest: Settings) -> None:
@@ -65,10 +73,10 @@ def _check_earned_seats(manifest: Settings) -> None:
         raise ValueError(
             f'access.admit = "earned" needs audits, and a run with {manifest.audit_obstacle} cannot be audited; {other}'
         )
-    if not (manifest.audit.remove and manifest.access.steerable):
+    if not manifest.audit.remove:
         raise ValueError(
-            'access.admit = "earned" needs audit.remove and access.steerable, or a stranger that fails its audits '
-            f"would keep its seat; set both, or {other}"
+            'access.admit = "earned" needs audit.remove, or a stranger that fails its audits would keep its seat; '
+            f"set it, or {other}"
         )
     if manifest.round.allowance != 1:
         raise ValueError(

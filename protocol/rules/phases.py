@@ -26,7 +26,7 @@ from .field_marks import Fixed, marked
 from .manifest import Manifest
 from .permission.bounds import check_bounds
 from .stages import initial_digest_of, stage_run_id
-from .versions import TUNING_PROTOCOL
+from .versions import RETIRED
 
 PhaseState = Literal["running", "paused", "stopped"]
 _STATES: dict[Kind, PhaseState] = {"pause": "paused", "stop": "stopped"}
@@ -34,7 +34,11 @@ _STATES: dict[Kind, PhaseState] = {"pause": "paused", "stop": "stopped"}
 FIXED = tuple(key for key, _ in marked(Manifest, Fixed))
 """The fields and tables that are the same in all phases. :func:`check_change` has the further rules."""
 GRANTERS_PROTOCOL = 5
-"""From this version on, every server that the owner has signed grants the badges of every ticket."""
+"""TEMPORARY"""
+UPGRADE_ADVICE = (
+    "the run has the rules of an earlier atoll, and continues once its organiser has updated atoll and restarted "
+    "`atoll host`, or has run `atoll run upgrade`"
+)
 
 
 class PhaseManifest(Manifest):
@@ -117,6 +121,11 @@ class Phase:
         return "running" if self.transition is None else _STATES.get(self.transition.kind, "running")
 
     @property
+    def needs_upgrade(self) -> bool:
+        """Whether the settings have an earlier protocol. Peers then serve the phase's chains, but nobody trains."""
+        return self.manifest.is_outdated
+
+    @property
     def is_tuned(self) -> bool:
         """Whether a server has chosen this phase's settings."""
         return bool(self.delegate) and self.state == "running"
@@ -179,8 +188,12 @@ class Phase:
         """A bootstrap peer is removed if it is banned, or an earlier transition lists it and this one does not."""
         signed = frozenset(peer_of(text) for phase in self.line for text in phase.bootstrap)
         removed = signed.difference(map(peer_of, self.bootstrap)).union(self.manifest.access.banned)
-        granters: frozenset[str] = signed if self.first.protocol >= GRANTERS_PROTOCOL else frozenset()
-        return Servers(granters, removed)
+        if self.needs_upgrade:
+            from . import history
+
+            if not history.has_granters(self):
+                return Servers(frozenset(), removed)
+        return Servers(signed, removed)
 
     def address(self, given: RunAddress) -> RunAddress:
         """Return an address with the bootstrap peers that the owner has added, and without those that were removed."""
@@ -243,15 +256,19 @@ class Phase:
     def rank(self) -> tuple[int | bytes, ...]:
         """The phase with the highest rank is in force.
 
-        Of two with the same number, the owner's beats a delegate's, and then the newer one wins. A server that
-        may tune could outgrow the owner's transition with several of its own, so in such runs the owner's come first.
+        A server could outgrow the owner's transition with several of its own, so the owner's come first. Of two
+        that are otherwise equal, the newer one wins. An upgraded phase outranks every outdated one.
         """
-        if self.first.protocol < TUNING_PROTOCOL:
-            is_owners = not self.delegate
-            return self.number, is_owners, self._time, self.id
+        is_current = not self.needs_upgrade
+        if not is_current:
+            from . import history
+
+            if history.ranks_by_number(self):
+                is_owners = not self.delegate
+                return is_current, self.number, is_owners, self._time, self.id
         by_owner = self.owners_count, self.owners._time, self.owners.id
         is_pause = self.state == "paused"
-        return *by_owner, self.number, is_pause, self.outer_step, self._time, self.id
+        return is_current, *by_owner, self.number, is_pause, self.outer_step, self._time, self.id
 
     @property
     def _time(self) -> int:
@@ -274,6 +291,14 @@ class Phase:
             ManifestError: The transition breaks a rule. The message names it.
         """
         self._check(transition, delegate)
+        phase = self._next_phase(transition, transition_id, delegate)
+        if phase.needs_upgrade and phase.error is None:
+            from . import history
+
+            history.check_outdated(phase)
+        return phase
+
+    def _next_phase(self, transition: Transition, transition_id: bytes, delegate: str) -> Phase:
         phase = Phase(transition_id, self.first, self.manifest, transition, self, delegate)
         if phase.state != "running":
             if transition.manifest:
@@ -305,8 +330,6 @@ class Phase:
         return phase
 
     def _check(self, transition: Transition, delegate: str) -> None:
-        if not self.first.access.steerable:
-            raise ManifestError("the run was signed without access.steerable, so it cannot be changed")
         if (transition.number, transition.previous) != (self.number + 1, self.id):
             raise ManifestError(f"transition {transition.number} does not follow phase {self.number}")
         if self.transition is not None and transition.time < self.transition.time:
@@ -421,16 +444,19 @@ def check_change(first: Manifest, settings: Manifest) -> None:
             raise refuse(name)
     if (first.data.get("source") == "private") != (settings.data.get("source") == "private"):
         raise refuse('whether data.source is "private"')
-    if first.data.get("source") == "private" and first.data != settings.data:
+    if first.data.get("source") == "private" and _selection(first) != _selection(settings):
         raise refuse("[data], which selects what is read from the volunteers' private files,")
     if (first.access.has_tickets) != (settings.access.has_tickets):
         raise refuse('whether access.admit is "ticket"')
     if (first.access.admit == "earned") != (settings.access.admit == "earned"):
         raise refuse('whether access.admit is "earned"')
-    if settings.tuning.server and first.protocol < TUNING_PROTOCOL:
-        raise ManifestError(f"a server can tune only a run that began with protocol {TUNING_PROTOCOL} or later")
     if not _has_same_chunks(first, settings):
         raise refuse("the division of the model into chunks, which the low-rank codec and state.layers affect,")
+
+
+def _selection(manifest: Manifest) -> dict[str, Any]:
+    """Return the fields of ``[data]`` that an upgrade keeps."""
+    return {key: value for key, value in manifest.data.items() if f"data.{key}" not in RETIRED}
 
 
 def _value(manifest: Manifest, name: str) -> Any:

@@ -107,7 +107,7 @@ def _share_within_allowance(member: Member, work: Work, median_steps: int, manif
 
     Its tokens are limited to ``token_multiple`` times the median, and its steps to ``step_multiple`` times it.
     """
-    if not manifest.round.is_guarded:
+    if not manifest.ruleset.has_allowances:
         return 1.0
     share_of_tokens = work.allowed / member.weight
     share_of_steps = manifest.merging.step_multiple(member) * median_steps / max(member.steps, 1)

@@ -17,7 +17,7 @@ from pydantic import BeforeValidator, Field, model_validator
 
 from atoll.protocol.diloco.round_schedule import Schedule, Told
 
-from .field_marks import Fixed, Since, Written
+from .field_marks import Fixed, Written
 from .tables.round_section import RoundSection
 from .tables.state_section import StateSection
 from .tables.values import Columns, Section
@@ -36,10 +36,10 @@ Digests = Annotated[
 class StagesSection(Section):
     """The ``[stages]`` table: how the model is divided between the peers of a lane. Other runs omit it."""
 
-    count: Annotated[int, Since(3), Since(4, above=32), Fixed(), Written()] = Field(
+    count: Annotated[int, Fixed(), Written()] = Field(
         default=1, ge=1, le=MAX_STAGES, description="number of pipeline stages; 1 is a whole model"
     )
-    activations: Annotated[Activations, Since(3, ("int8", "bfloat16", "float32")), Written()] = Field(
+    activations: Annotated[Activations, Written()] = Field(
         default="int8", description='how activations and their gradients travel: "int8", "bfloat16" or "float32"'
     )
     micro_batch: Annotated[int, Written()] = Field(

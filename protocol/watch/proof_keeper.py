@@ -92,7 +92,7 @@ class ProofKeeper:
         ask_at = now()
         pause = tick
         last_activity: tuple[int, bool] | None = None
-        while peer.island is not None and peer.manifest.round.is_checked:
+        while peer.island is not None and peer.manifest.round.robust:
             activity = (peer.contributed, peer.state == "averaging")
             # The next coordinator chooses the reducers, and need not have been in the round that had the lie.
             if activity != last_activity or peer.may_coordinate:

@@ -270,7 +270,7 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
             claims = plain = claims_of(body, manifest, inside)
             weight = dict(zip(inside, claims.weight, strict=True))
             leeway = leeways(claims.weight, manifest)
-            if is_strict := manifest.round.strict and manifest.round.is_guarded:
+            if is_strict := manifest.round.robust:
                 plain = replace(claims.trusted(np.zeros(len(inside))), uses_speeds=False)
             spared = floor_of(body, manifest, index, inside, plain.lengths) if manifest.round.minority else 0.0
             has_centre = not radial and (manifest.codec.name != "sparse" or part.is_exact(index))

@@ -101,7 +101,7 @@ class RealScale:
         """Return the bytes of the model's values in a frame of the all-reduce."""
         header = all_reduce.FRAME_HEADER.size
         if frame[0] == all_reduce.CONTRIBUTION:
-            return len(frame) - header - (_signature_in(frame) if self.manifest.round.is_checked else 0)
+            return len(frame) - header - (_signature_in(frame) if self.manifest.round.robust else 0)
         return self._in_average(frame[header:]) if frame[0] == all_reduce.AVERAGE else 0
 
     def _in_evidence(self, frame: bytes) -> int:

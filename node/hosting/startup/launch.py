@@ -52,7 +52,7 @@ def server_for(ready: ReadyHost) -> Server:
     observing = observer_options(host, manifest, summary.no_observer)
     # The options that came from variables are among the words, and the others are not meant for these peers.
     variables = {*command_line.variables("bootstrap"), *command_line.variables("observe")}
-    can_be_tuned = manifest.access.steerable and not manifest.stage_manifests
+    can_be_tuned = manifest.is_steerable and not manifest.stage_manifests
     dates = None
     if host.settings.until is not None:
         dates = Dates(host.settings.since or time.time(), host.settings.until)
@@ -96,7 +96,7 @@ def _bootstrap_words(host: Host, manifest: Manifest, public: Multiaddr) -> list[
         manifest=host.folder.manifest,
         state=host.folder.path,
         notify=notifying.stored_values(host.folder),
-        share_data=source in LOCAL_SOURCES or (manifest.access.steerable and source != "private"),
+        share_data=source in LOCAL_SOURCES or (manifest.is_steerable and source != "private"),
     )
     paths = local_paths(host.options.data) if source in LOCAL_SOURCES else []
     return [*host.command_line.words("bootstrap", options.by_name() | roles.by_name()), "--", *paths]

@@ -29,9 +29,9 @@ from atoll.protocol.rules.tables.budget_section import BudgetSection
 from atoll.protocol.rules.tables.codec_section import CodecSection
 from atoll.protocol.rules.tables.outer_section import OuterSection
 from atoll.protocol.rules.tables.round_section import RoundSection
-from atoll.protocol.rules.tables.settings import Settings
+from atoll.protocol.rules.tables.settings import TYPED_TABLES, Settings
 from atoll.protocol.rules.tables.values import Section
-from atoll.protocol.rules.versions import PROTOCOL, TYPED_TABLES
+from atoll.protocol.rules.versions import PROTOCOL
 
 from .spellings import normalised
 

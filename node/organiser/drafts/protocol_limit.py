@@ -13,7 +13,6 @@ from typing import Any
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.versions import (
-    FEATURES,
     FILES_PROTOCOL,
     NEWEST_PROTOCOL,
     PADDING_PROTOCOL,
@@ -88,10 +87,6 @@ class ProtocolLimit:
         """
         if manifest.protocol <= self.version:
             return manifest.replace(protocol=self.version) if self.is_exact else manifest
-        tables = manifest.model_dump()
-        for feature in FEATURES:
-            if feature.version > self.version and feature.is_used(tables):
-                raise self._refusal(spelled(f"{feature.section}.{feature.key}"), manifest.protocol)
         raise self._refusal("anything but a built-in byte-level model on a small text folder", manifest.protocol)
 
     def _refusal(self, cause: str, needed: int) -> UsageError:

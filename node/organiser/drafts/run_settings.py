@@ -15,14 +15,12 @@ from typing import Any
 
 from atoll.node.data.pinning import absolute, as_list, data_table, has_revised_files
 from atoll.node.data.sources import split_weights
-from atoll.node.models.data_config import NEWEST_CONVERTERS, NEWEST_READER
 from atoll.protocol.base.errors import DataError, UsageError
 from atoll.protocol.base.toml_writer import toml_value
 from atoll.protocol.codecs import has_density
 from atoll.protocol.codecs.sparse import NEW_DENSITY
 from atoll.protocol.rules.field_marks import NewRuns, marked
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.versions import version_of
 from atoll.protocol.sync.file_list import split_paths
 
 from . import admission
@@ -227,8 +225,6 @@ class RunSettings:
             key = rate_key(model, raw.setdefault("inner", {}))
             if raw["inner"].setdefault(key, self.lr) != self.lr:
                 raise UsageError(f"--lr and --set give inner.{key} different values; leave out one of them")
-        if self.allows("access.steerable"):
-            raw.setdefault("access", {}).setdefault("steerable", True)
         if self.values.get("access.admit") == "earned":
             self.limit.require("audit.remove", "--admit earned")
             raw.setdefault("audit", {}).setdefault("remove", True)
@@ -246,7 +242,7 @@ class RunSettings:
         """Return ``manifest`` with the permission to remove members that fail audits, if it can ever be audited."""
         if manifest.audit_obstacle and manifest.audit.remove:
             raise UsageError(f"a run with {manifest.audit_obstacle} cannot be audited; leave out audit.remove")
-        is_possible = manifest.access.steerable and not manifest.audit_obstacle and self.allows("audit.remove")
+        is_possible = manifest.is_steerable and not manifest.audit_obstacle and self.allows("audit.remove")
         if not is_possible or "audit.remove" in self.values:
             return manifest
         return manifest.replace(audit={"remove": True})
@@ -332,25 +328,4 @@ class RunSettings:
         ``data.rehearsal`` is left to :mod:`.rehearsing`, which needs the size of the data.
         """
         fields = as_tables(self.without(*_PATHS, "data.text_field", REHEARSAL).values).get("data", {})
-        for key in _EXAMPLE_KEYS:
-            if self.values.get(key):
-                self.limit.require("data.examples", self._spelled(key))
-        is_whole = fields.pop("examples", self.allows("data.examples"))
-        reader = fields.pop("reader", is_whole)
-        if reader is True:  # Any reader will do, so it is the newest that the protocol has.
-            reader = self.limit.newest("data.reader", range(2, NEWEST_READER + 1))
-        if "weights" in fields and not reader:
-            needed = version_of("data.reader")
-            raise UsageError(f"weights need protocol {needed}, data.examples and data.reader; leave them out")
-        if fields.get("sampling") == 1:  # Older nodes would reject the key.
-            del fields["sampling"]
-        elif "sampling" not in fields and is_whole:
-            sampling = self.limit.newest("data.sampling", (2, 3) if (reader or 0) >= 4 else (2,))
-            if sampling is not None:
-                fields["sampling"] = sampling
-        may_choose = "converters" not in fields and fields.get("sampling") == 3 and self.allows("data.converters")
-        if may_choose and self._has_revised_files():
-            fields["converters"] = self.limit.newest("data.converters", range(3, NEWEST_CONVERTERS + 1))
-        elif fields.get("converters") == 2 and self.data != ["private"]:  # It is the default.
-            del fields["converters"]
-        return fields | ({"examples": True} if is_whole else {}) | ({"reader": reader} if reader else {})
+        return fields

@@ -49,7 +49,7 @@ def read_phases(folders: Sequence[Path], first: Manifest) -> tuple[PhaseLog, lis
         VersionError: This version cannot read the newest phase.
     """
     log, damage = PhaseLog(first, Ed25519Signer.generate()), list[str]()
-    if not first.access.steerable:
+    if not first.is_steerable:
         return log, damage
     for folder in folders:
         path, warnings = folder / FOLDER / FILE, list[str]()

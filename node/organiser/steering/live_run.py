@@ -107,7 +107,7 @@ def _needs_owners_id(phase: Phase, address: RunAddress) -> bool:
 
 def check_owner(manifest: Manifest, owner: Signer, key: Path) -> None:
     """Raise :class:`UsageError` unless ``owner`` can steer the run."""
-    if not manifest.access.steerable:
+    if not manifest.is_steerable:
         raise UsageError(
             f"the run {manifest.name} has protocol {manifest.protocol} and no access.steerable, so its nodes cannot "
             "follow a change. Continue in a new run: `atoll export ADDRESS -o weights`, then `atoll manifest new "

@@ -283,7 +283,7 @@ async def _epoch_reader(client: RunClient, survey: Survey, folder: Path, goal: G
 
 
 def _how_to_apply(manifest: Manifest, goal: Goal) -> list[str]:
-    if not manifest.access.steerable:
+    if not manifest.is_steerable:
         return ["This run cannot be steered, so use these settings for the next one."]
     same_options = "" if goal == NO_GOAL else " and the same options"
     return [f"The owner can sign this with `atoll run tune ADDRESS --key owner.key`{same_options}."]

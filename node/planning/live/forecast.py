@@ -216,7 +216,7 @@ class Forecaster:
             pace=rules.pace,
             relay=link_factor * server.relay if server.relay else math.inf,
             contributors=rules.contributors,
-            is_checked=rules.is_checked,
+            is_checked=rules.robust,
             relayed=self.swarm.relayed,
             helper=link_factor * server.helper,
             counts_tokens=self.manifest.is_elastic,

@@ -27,7 +27,7 @@ async def run(running: Running) -> None:
             note_progress(running)
         except NonFinite as error:
             # A run that can be rewound still needs its nodes.
-            if not running.peer.manifest.access.steerable or NODE_REMEDY in str(error):
+            if not running.peer.manifest.is_steerable or NODE_REMEDY in str(error):
                 raise
 
 

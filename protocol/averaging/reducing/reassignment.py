@@ -11,7 +11,8 @@ from atoll.protocol.base import waits
 from atoll.protocol.base.errors import Fault, PeerMisbehaved
 from atoll.protocol.rules.cost import Routes, cut, divide
 from atoll.protocol.rules.deadline import chunk_seconds, transfer_seconds
-from atoll.protocol.rules.versions import MERGING_PROTOCOL
+
+MERGING_PROTOCOL = 3  # TEMPORARY
 from atoll.protocol.wire.control_messages import Reassign
 from atoll.protocol.wire.messages import Partition
 

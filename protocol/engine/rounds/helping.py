@@ -127,7 +127,7 @@ class Helping:
         members = min(len(context.directory.candidates()), rules.max_group)
         contributions = members * rules.in_flight * self._manifest.whole.stages.count
         size = 0
-        if rules.is_checked:
+        if rules.robust:
             size = contributions * sum(context.layout.wire(fragment).payload_sizes(context.codec))
         has_room = self._checks.evidence.has_room(size)
         if not has_room and not self._has_warned:

@@ -318,7 +318,9 @@ class PastRosters:
         self._suspects = suspects_of(self._clipped)
         if has_passed(body, ROTATION * self._rules.fragments, manifest):
             self.yielding = min(work, key=lambda peer: work[peer].counted)
-        if not manifest.counts_work:  # Otherwise the chain's count is taken as it is (see ``work_of``).
+        if (
+            not manifest.ruleset.credits_counted_work
+        ):  # Otherwise the chain's count is taken as it is (see ``work_of``).
             self._disbelieve(body)
 
     def _whole_rounds_in(self, work: dict[str, Work]) -> dict[str, int]:

@@ -49,10 +49,10 @@ class UncountedWorkAdvice:
         return member.steps if self._rules.nodes else member.weight
 
     def _remedy(self, times_median: float, allowance: int) -> str:
-        wanted = min(round(times_median), self._manifest.most_speed)
-        if self._rules.strict and self._rules.nodes:
+        wanted = min(round(times_median), self._manifest.ruleset.max_speed)
+        if self._rules.nodes:
             remedy = "All nodes of this run should take equally many steps"
-        elif allowance == self._manifest.most_speed:
+        elif allowance == self._manifest.ruleset.max_speed:
             remedy = "No run allows more; with several GPUs, run one node on each"
         elif self._manifest.access.has_tickets:
             remedy = f"Ask the organiser for an invitation from `atoll ticket issue --speed {wanted}`"

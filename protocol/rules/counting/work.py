@@ -67,12 +67,12 @@ def work_of(body: Body, manifest: Manifest) -> list[Work]:
     work = []
     for number, member in enumerate(body.seal.members):
         allowed = member.weight
-        if manifest.round.is_guarded:
+        if manifest.ruleset.has_allowances:
             allowed = min(allowed, token_multiple(member, manifest) * median_tokens)
 
         clipped = body.clipped[number] if body.clipped else 0
         is_rejected = clipped / FULL >= REJECTED
-        is_heavy = manifest.round.strict and clipped / FULL >= HEAVY
+        is_heavy = manifest.ruleset.is_strict and clipped / FULL >= HEAVY
         is_portion = 2 * elements[number] < fragment_size
         # Tokens are multiplied by elements, and divided by the model's size last, so that only integers are needed.
         token_elements = allowed * elements[number]
@@ -98,11 +98,7 @@ def contributors_of(body: Body) -> list[Member]:
 
 
 def credited(body: Body, manifest: Manifest) -> list[int]:
-    """Return the tokens that a commit adds to the chain for each member.
-
-    With a budget in tokens, as in a hosted run, and in any run from protocol 7 on, these are the counted tokens.
-    Otherwise they are all averaged tokens.
-    """
-    if manifest.counts_work:
+    """Return the tokens that a commit adds to the chain for each member."""
+    if manifest.ruleset.credits_counted_work:
         return [work.counted for work in work_of(body, manifest)]
     return averaged_of(body.seal, body.chunks, manifest.layout)

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, SerializerFunctionWrapHandler, model_serializer, model_validator
 
-from atoll.protocol.rules.field_marks import BelongsTo, Fixed, Since
+from atoll.protocol.rules.field_marks import BelongsTo
 
 from .values import Section, Strings, check_peer_id
 
@@ -17,9 +17,7 @@ MAX_PEERS = 4096
 class AccessSection(Section):
     """The ``[access]`` table: who may take part."""
 
-    admit: Annotated[
-        Literal["open", "list", "ticket", "earned"], Since(1, ("open", "list")), Since(3, "ticket"), Since(10, "earned")
-    ] = Field(
+    admit: Literal["open", "list", "ticket", "earned"] = Field(
         description='"open" admits any peer, "list" only those listed, "ticket" those invited with `atoll ticket`, '
         '"earned" also strangers, a few at a time, as they pass audits; in a draft, "link" is "ticket" with a private '
         "link"
@@ -27,10 +25,8 @@ class AccessSection(Section):
     peers: Annotated[Strings, BelongsTo("access.admit")] = Field(
         max_length=MAX_PEERS, description='peer ids to admit with admit = "list"'
     )
-    steerable: Annotated[bool, Since(4), Fixed()] = Field(
-        default=False, description="whether the owner can change, pause and rewind the live run with `atoll run`"
-    )
-    banned: Annotated[Strings, Since(4)] = Field(
+    steerable: bool = Field(default=False, description="retired; every run can be steered")
+    banned: Strings = Field(
         default=(), max_length=MAX_PEERS, description="peer ids that may not take part; `atoll run ban` adds them"
     )
 
@@ -41,7 +37,7 @@ class AccessSection(Section):
 
     @model_serializer(mode="wrap")
     def _without_unused_steering(self, handler: SerializerFunctionWrapHandler) -> Any:
-        """Leave the newer fields out of every dump of a run that does not use them, so that its hashes stay."""
+        """Leave these fields out of every dump of a run that does not use them, so that its hashes stay."""
         values = handler(self)
         for name in ("steerable", "banned"):
             if not getattr(self, name):

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 from pydantic import Field, field_validator
 
 from atoll.protocol.base.validation_errors import shown
-from atoll.protocol.rules.field_marks import Since
 
 from .access_section import MAX_PEERS
 from .values import Section, Strings, check_peer_id
@@ -18,15 +15,15 @@ AUDIT_PROTOCOL = 10
 class AuditSection(Section):
     """The ``[audit]`` table. Apart from the members' statements, it changes no rule of a round or a commit."""
 
-    auditor: Annotated[str, Since(AUDIT_PROTOCOL)] = Field(
+    auditor: str = Field(
         default="",
         max_length=128,
         description="peer id of the node or observer that checks the members' work; `atoll run audit` sets it",
     )
-    remove: Annotated[bool, Since(AUDIT_PROTOCOL)] = Field(
+    remove: bool = Field(
         default=False, description="whether members that keep failing their audits are removed from the run"
     )
-    pardoned: Annotated[Strings, Since(AUDIT_PROTOCOL)] = Field(
+    pardoned: Strings = Field(
         default=(),
         max_length=MAX_PEERS,
         description="entries PEER@PHASE, each of which voids a peer's failures before that phase; "

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, SerializerFunctionWrapHandler, model_serializer
 
-from atoll.protocol.rules.field_marks import BelongsTo, Since
+from atoll.protocol.rules.field_marks import BelongsTo
 
 from .values import Section
 
@@ -17,7 +17,7 @@ class BudgetSection(Section):
     rounds: int = Field(
         ge=1, le=10**7, description="outer steps per fragment in the whole run; schedules are scaled to this"
     )
-    by: Annotated[Literal["steps", "tokens"], Since(1, "steps"), Since(6, "tokens"), BelongsTo("round.by")] = Field(
+    by: Annotated[Literal["steps", "tokens"], BelongsTo("round.by")] = Field(
         default="steps",
         description='what ends the run: "steps", after budget.rounds rounds, or "tokens", after budget.rounds times '
         "round.every counted tokens, so that longer rounds mean fewer rounds",

@@ -1,7 +1,6 @@
 """Which fields a manifest writes, and so which its run id and its signature cover.
 
-A newer field is left out at its neutral value. A manifest that does not use it therefore keeps its run id, and stays
-readable by versions that do not know the field.
+A newer field is left out at its neutral value. A stored manifest that does not use it therefore keeps its run id.
 """
 
 from __future__ import annotations
@@ -13,9 +12,8 @@ from typing import Any
 from pydantic.fields import FieldInfo
 
 from atoll.protocol.rules.field_marks import Written
-from atoll.protocol.rules.versions import TYPED_TABLES
 
-from .settings import Settings
+from .settings import TYPED_TABLES, Settings
 
 
 def _is_optional(field: FieldInfo) -> bool:

@@ -8,8 +8,8 @@ from pydantic import Field, model_validator
 
 from atoll.protocol.base.errors import VersionError
 from atoll.protocol.codecs import CODECS, DENSITIES, Codec, CodecName
-from atoll.protocol.codecs.sparse import DENSITY_PROTOCOL, KEPT, STRETCH, with_density
-from atoll.protocol.rules.field_marks import BelongsTo, Since
+from atoll.protocol.codecs.sparse import KEPT, STRETCH, with_density
+from atoll.protocol.rules.field_marks import BelongsTo
 
 from .values import Section
 
@@ -30,7 +30,7 @@ class CodecSection(Section):
         le=2**16,
         description='version of the codec\'s wire format, including averages: 2 for "sparse", 1 for the others',
     )
-    density: Annotated[int, Since(DENSITY_PROTOCOL, usual=KEPT), BelongsTo("codec.name")] = Field(
+    density: Annotated[int, BelongsTo("codec.name")] = Field(
         default=KEPT,
         description='values of every 4096 that "sparse" sends: 64, 128 or 256. New runs get 256, which learns best',
     )

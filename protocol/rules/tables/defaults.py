@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from atoll.protocol.codecs import CODECS
-from atoll.protocol.rules.versions import lowest_version
+from atoll.protocol.rules.versions import PROTOCOL
 
 SUGGESTED: Mapping[str, Mapping[str, Any]] = {
     "round": {
@@ -36,9 +36,11 @@ _LARGEST_CHUNK = 1 << 20
 
 def fill_in(raw: dict[str, Any], parameters: int, theta0: str) -> None:
     """Add the values that follow from the others to a new manifest's tables, which have not been validated yet."""
-    raw.setdefault("protocol", lowest_version(raw))
+    raw.setdefault("protocol", PROTOCOL)
     raw["codec"] = with_version(raw["codec"])
     rules = raw["round"]
+    if rules.get("robust"):
+        rules.setdefault("allowance", 1)
     chunk = suggested_chunk(parameters, rules.get("fragments"))
     raw["state"] = {"parameters": parameters, "theta0": theta0, "chunk": chunk} | raw["state"]
     steps = rules["inner_steps"]

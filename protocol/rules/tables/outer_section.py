@@ -6,7 +6,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
-from atoll.protocol.rules.field_marks import BelongsTo, NewRuns, Since
+from atoll.protocol.rules.field_marks import BelongsTo, NewRuns
 
 from .values import Section
 
@@ -14,9 +14,7 @@ from .values import Section
 class OuterSection(Section):
     """The ``[outer]`` table: the outer optimizer (DiLoCo, arXiv:2311.08105)."""
 
-    optimizer: Annotated[
-        Literal["nesterov", "delayed-nesterov", "sgd"], Since(1, ("nesterov", "delayed-nesterov", "sgd"))
-    ] = Field(
+    optimizer: Literal["nesterov", "delayed-nesterov", "sgd"] = Field(
         description='"nesterov"; "delayed-nesterov" (arXiv 2401.09135) if each round includes only a few of the '
         'peers; or "sgd" without momentum, as published for sparse contributions (arXiv 2508.15706, with lr 1)'
     )
@@ -25,7 +23,7 @@ class OuterSection(Section):
     period: Annotated[int, BelongsTo("outer.optimizer")] = Field(
         ge=1, le=1024, description='outer steps per momentum update of "delayed-nesterov"; 1 otherwise'
     )
-    group_scaling: Annotated[bool, Since(3), NewRuns(True)] = Field(
+    group_scaling: Annotated[bool, NewRuns(True)] = Field(
         default=False,
         description="scale each outer step by its group's share of the swarm's tokens, so that more than "
         "round.max_group nodes can train",

@@ -10,7 +10,7 @@ from pydantic import Field, model_validator
 from atoll.protocol.diloco.merging import Weights
 from atoll.protocol.diloco.round_schedule import By
 from atoll.protocol.diloco.staleness import Rule
-from atoll.protocol.rules.field_marks import BelongsTo, Fixed, NewRuns, Since, Written
+from atoll.protocol.rules.field_marks import BelongsTo, Fixed, NewRuns, Written
 from atoll.protocol.wire.messages import MAX_MEMBERS
 from atoll.protocol.wire.ticket import MAX_GRANT
 
@@ -33,12 +33,12 @@ class RoundSection(Section):
         ge=1,
         description="number of model fragments, averaged in turn, each once per inner_steps; 1 is the whole model",
     )
-    packing: Annotated[Literal["balanced", "strided"], Since(1, ("balanced", "strided")), Fixed(), Written()] = Field(
+    packing: Annotated[Literal["balanced", "strided"], Fixed(), Written()] = Field(
         default="balanced",
         description='how to form fragments: "balanced" groups tensors into equal sizes; "strided" assigns layers '
         "round-robin",
     )
-    by: Annotated[By, Since(1, ("steps", "tokens", "time"))] = Field(
+    by: By = Field(
         default="steps",
         description='what starts a round: "steps" (a quorum has done inner_steps), "tokens" (all peers together have '
         '`every` unaveraged tokens) or "time" (`every` seconds after the last outer step)',
@@ -55,7 +55,7 @@ class RoundSection(Section):
         le=10**6,
         description="minimum inner steps as they shrink with the estimated rank (codec.window); 0 keeps them fixed",
     )
-    nodes: Annotated[int, Since(5)] = Field(
+    nodes: int = Field(
         default=0,
         ge=0,
         le=MAX_MEMBERS,
@@ -86,10 +86,7 @@ class RoundSection(Section):
         description="inner steps that a peer may train while its round is in flight; 0 disables it, and with a token "
         "budget and no stages, inner_steps / fragments means no limit",
     )
-    merge: Annotated[
-        Literal["carry", "mix", "overwrite", "eager", "delay"],
-        Since(1, ("carry", "mix", "overwrite", "eager", "delay")),
-    ] = Field(
+    merge: Literal["carry", "mix", "overwrite", "eager", "delay"] = Field(
         description='how to merge overlapped steps: "carry" keeps them; "mix", "overwrite", "eager" and "delay" are '
         "other published rules"
     )
@@ -102,57 +99,48 @@ class RoundSection(Section):
         le=1,
         description='fraction of a peer\'s own update that merge = "eager" applies before the average arrives',
     )
-    average: Annotated[Literal["mean", "radial"], Since(1, ("mean", "radial"))] = Field(
+    average: Literal["mean", "radial"] = Field(
         default="mean",
         description='how to average contributions: weighted "mean", or "radial", which is the mean norm times the mean '
         "direction for each tensor (arXiv 2604.21428)",
     )
-    weights: Annotated[Weights, Since(1, ("tokens", "tokens2/steps", "equal"))] = Field(
+    weights: Weights = Field(
         default="tokens",
         description='weight of a contribution in the average: "tokens", "tokens2/steps" (tokens squared / inner steps, '
         'arXiv 2604.21428) or "equal"',
     )
-    robust: Annotated[bool, Since(3), NewRuns(True)] = Field(
+    robust: Annotated[bool, NewRuns(True)] = Field(
         default=False,
-        description="limit each peer's influence: cap weights near the median, and clip outlying contributions",
+        description="limit each peer's influence: cap weights near the median, clip outlying contributions, and check "
+        "the reducers",
     )
-    check: Annotated[bool, Since(4), NewRuns(True, needs_robust=True)] = Field(
-        default=False,
-        description="with robust: members check the reducers before they vote, and commits name free riders",
-    )
-    minority: Annotated[bool, Since(8), NewRuns(True, needs_robust=True)] = Field(
+    check: bool = Field(default=False, description="retired; it is implied by robust")
+    minority: Annotated[bool, NewRuns(True, needs_robust=True)] = Field(
         default=False,
         description="with robust: keep, within a limit, the token rows and experts that only a minority trains",
     )
-    allowance: Annotated[int, Since(4), NewRuns(1, needs_robust=True)] = Field(
+    allowance: Annotated[int, NewRuns(1, needs_robust=True)] = Field(
         default=0,
         ge=0,
         le=MAX_GRANT,
         description="with robust: a peer's weight and steps count up to this multiple of the median member's, unless "
-        "its ticket grants more; with 0, claimed speeds are believed, and the quorum needs only listed members, not "
-        "their work or votes",
+        "its ticket grants more",
     )
-    strict: Annotated[bool, Since(10), NewRuns(True, needs_robust=True)] = Field(
-        default=False,
-        description="with robust: a granted speed counts only while the update agrees with most others, and an update "
-        "that is clipped by half or more counts for few tokens",
-    )
+    strict: bool = Field(default=False, description="retired; it is implied by robust")
     pace: Annotated[
         Literal["slowest", "majority"],
-        Since(1, "slowest"),
-        Since(4, "majority"),
         NewRuns("majority"),
     ] = Field(
         default="slowest",
         description='whose links a round waits for: the "slowest" member\'s, or those of the faster "majority", while '
         "slower members contribute a rotating share of the chunks",
     )
-    helpers: Annotated[bool, Since(5), NewRuns(True)] = Field(
+    helpers: Annotated[bool, NewRuns(True)] = Field(
         default=False, description="let peers with fast links reduce for the members without training themselves"
     )
     # The sum of tokens along the chain must fit in 63 bits.
     weight_cap: Count = Field(le=2**40, description="maximum tokens that one contribution counts for")
-    stale: Annotated[Rule, Since(1, ("keep", "shorten", "discount", "drop"))] = Field(
+    stale: Rule = Field(
         default="keep",
         description='how to treat a contribution that missed rounds: "keep" it, "shorten" it to the length of one '
         "round (a budget in tokens then counts only what is left, and nodes that train through rounds drop it after "
@@ -163,7 +151,7 @@ class RoundSection(Section):
     )
     first_lease: Count = Field(description="sample units in a new peer's first data lease")
     max_lease: Count = Field(description="maximum sample units in one data lease")
-    reclaim: Annotated[bool, Since(7)] = Field(
+    reclaim: bool = Field(
         default=False,
         description="give the allotments of peers that have left to others, and limit what a peer leases beyond its "
         "counted work; a new run with a budget in tokens has it",
@@ -173,11 +161,6 @@ class RoundSection(Section):
     def in_flight(self) -> int:
         """The number of rounds that may be in flight at once (see :func:`rounds_in_flight`)."""
         return rounds_in_flight(self.overlap, self.fragments, self.inner_steps)
-
-    @property
-    def is_checked(self) -> bool:
-        """Whether contributions and averages are signed, and members check the reducers."""
-        return self.robust and self.check
 
     @property
     def is_guarded(self) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import cached_property, partial
 from typing import Annotated, Any
 
@@ -18,9 +19,10 @@ from atoll.protocol.diloco.round_schedule import Schedule
 from atoll.protocol.diloco.selective import Selective
 from atoll.protocol.diloco.staleness import Stale
 from atoll.protocol.rules.field_marks import Fixed
+from atoll.protocol.rules.ruleset import Ruleset
 from atoll.protocol.rules.stages import StagesSection
-from atoll.protocol.rules.versions import COEFFICIENTS_PROTOCOL, COUNTING_PROTOCOL, NEWEST_PROTOCOL, PROTOCOL
-from atoll.protocol.wire.ticket import MAX_GRANT, MAX_SPEED, member_allowance
+from atoll.protocol.rules.versions import PROTOCOL
+from atoll.protocol.wire.ticket import member_allowance
 
 from .access_section import AccessSection
 from .audit_section import AuditSection
@@ -42,7 +44,7 @@ _HEX = r"^([0-9a-f]{64,256})?$"
 class Settings(Section):
     """The base class of :class:`~..manifest.Manifest`, which adds the run's identity, its chains and its admission."""
 
-    protocol: int = Field(description="version of the protocol")
+    protocol: int = Field(ge=1, description="version of the protocol")
     name: Annotated[str, Fixed()] = Field(min_length=1, max_length=64, description="display name of the run")
     owner: Annotated[str, Fixed()] = Field(
         default="", max_length=128, description="peer id of the signer; empty until signed"
@@ -64,11 +66,9 @@ class Settings(Section):
     @field_validator("protocol")
     @classmethod
     def _known_version(cls, value: int) -> int:
-        if not PROTOCOL <= value <= NEWEST_PROTOCOL:
-            advice = "update atoll to take part" if value > PROTOCOL else "an older atoll is needed to take part"
+        if value > PROTOCOL:
             raise VersionError(
-                f"the run speaks protocol version {value}, and this atoll speaks {PROTOCOL} to {NEWEST_PROTOCOL}; "
-                f"{advice}"
+                f"the run speaks protocol {value}, and this atoll speaks {PROTOCOL}; update atoll to take part"
             )
         return value
 
@@ -98,6 +98,23 @@ class Settings(Section):
             values.pop("audit", None)
         return values
 
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the manifest has an earlier protocol. Its chains can be read and checked, but not continued."""
+        return self.protocol < PROTOCOL
+
+    @property
+    def is_steerable(self) -> bool:
+        return True  # TEMPORARY
+
+    @cached_property
+    def ruleset(self) -> Ruleset:
+        if not self.is_outdated:
+            return Ruleset.current(is_robust=self.round.robust)
+        from atoll.protocol.rules import history
+
+        return history.ruleset(self)
+
     @cached_property
     def layout(self) -> ChunkLayout:
         """The division of the model into fragments and chunks."""
@@ -121,7 +138,7 @@ class Settings(Section):
         rules = self.round
         state = self.state
         radial = Radial(self.layout, state.layers, state.embeddings) if rules.average == "radial" else None
-        allowance_of = partial(member_allowance, rules.allowance) if rules.is_guarded else None
+        allowance_of = partial(member_allowance, rules.allowance) if self.ruleset.has_allowances else None
         has_floor = rules.robust and rules.minority and bool(state.selective)
         return Merging(
             rules.weights,
@@ -130,24 +147,17 @@ class Settings(Section):
             radial,
             robust=rules.robust,
             allowance_of=allowance_of,
-            checked=rules.is_checked,
-            is_precise=self.protocol >= COEFFICIENTS_PROTOCOL,
+            checked=self.ruleset.is_checked,
+            is_precise=self.ruleset.attests_coefficients,
             is_divided=rules.nodes > 0,
-            has_leeway=self.protocol >= 6,
-            is_strict=rules.strict,
+            has_leeway=self.ruleset.has_leeway,
+            is_strict=self.ruleset.is_strict,
             selective=Selective(self.layout, state.selective) if has_floor else None,
         )
 
     @property
-    def counts_work(self) -> bool:
-        """Whether the chain adds up and credits counted tokens (:mod:`..counting.work`), and not all averaged ones."""
-        return self.budget.by == "tokens" or self.protocol >= COUNTING_PROTOCOL
-
-    @property
     def tuning_obstacle(self) -> str:
         """What keeps a server from tuning this run, or an empty string."""
-        if not self.access.steerable:
-            return "access.steerable = false"
         if self.stages.count > 1:
             return "stages"
         if self.codec.kind.has_factors:
@@ -167,9 +177,7 @@ class Settings(Section):
             return "private data"
         if self.codec.kind.has_factors:
             return f"the {self.codec.name} codec"
-        if not self.round.robust:
-            return "round.robust = false"
-        return "" if self.round.is_checked else "round.check = false"
+        return "" if self.round.robust else "round.robust = false"
 
     @property
     def removes_failed(self) -> bool:
@@ -185,11 +193,6 @@ class Settings(Section):
     def has_lossy_buffers(self) -> bool:
         """Whether the model's buffers pass through a lossy codec, in which small ones can vanish beside large ones."""
         return self.state.buffers > 0 and not self.state.exact and not self.codec.kind.lossless
-
-    @property
-    def most_speed(self) -> int:
-        """The largest allowance that all nodes of the run can read."""
-        return MAX_GRANT if self.protocol >= 5 else MAX_SPEED
 
     @property
     def batch(self) -> int:
@@ -222,7 +225,7 @@ class Settings(Section):
     def schedule(self) -> Schedule:
         """The rule that decides when a round is due."""
         rules = self.round
-        majority = rules.max_group if rules.is_guarded else 0
+        majority = rules.max_group if self.ruleset.has_allowances else 0
         return Schedule(
             rules.by,
             rules.every,
@@ -264,3 +267,11 @@ class Settings(Section):
         trained since its last regular round.
         """
         return self.regular_steps + self.round.fragments - 1
+
+
+TYPED_TABLES: Mapping[str, type[Section]] = {
+    name: field.annotation
+    for name, field in Settings.model_fields.items()
+    if isinstance(field.annotation, type) and issubclass(field.annotation, Section)
+}
+"""The tables that the protocol itself declares."""

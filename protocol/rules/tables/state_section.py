@@ -6,7 +6,7 @@ from typing import Annotated, Self
 
 from pydantic import Field, field_validator, model_validator
 
-from atoll.protocol.rules.field_marks import BelongsTo, Fixed, Since, Written
+from atoll.protocol.rules.field_marks import BelongsTo, Fixed, Written
 from atoll.protocol.wire.messages import MAX_CHUNKS, MAX_KINDS
 
 from .values import Bounds, Columns, Layers, Numbers, Section
@@ -39,7 +39,7 @@ class StateSection(Section):
         max_length=MAX_LAYERS,
         description='indices (from 0, in flattened order) of tensors that use the mean even with average = "radial"',
     )
-    selective: Annotated[Bounds, Since(8), BelongsTo("round.minority")] = Field(
+    selective: Annotated[Bounds, BelongsTo("round.minority")] = Field(
         default=(),
         max_length=MAX_KINDS,
         description="with round.minority: the starts and stops, in the flattened model, of the tables of tokens and of "
@@ -48,14 +48,14 @@ class StateSection(Section):
     columns: Columns = Field(
         default=(), max_length=MAX_TENSORS, description='columns of each tensor; empty unless the codec is "lowrank"'
     )
-    buffers: Annotated[int, Since(2), Fixed()] = Field(
+    buffers: Annotated[int, Fixed()] = Field(
         default=0,
         ge=0,
         le=2**40,
         description="elements at the end of the flattened model, such as BatchNorm statistics, that are averaged "
         "without the outer optimizer and without error feedback",
     )
-    exact: Annotated[int, Since(7), Fixed()] = Field(
+    exact: Annotated[int, Fixed()] = Field(
         default=0,
         ge=0,
         le=2**40,

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 from pydantic import Field, field_validator
 
 from atoll.protocol.base.validation_errors import shown
-from atoll.protocol.rules.field_marks import Since
 
 from .values import MAX_SAFE_INTEGER, Section, Strings, check_peer_id
 
@@ -34,28 +31,28 @@ DATE_PROTOCOL = 8
 class TuningSection(Section):
     """The ``[tuning]`` table. :mod:`..permission.bounds` has the rules that it sets."""
 
-    server: Annotated[str, Since(7)] = Field(
+    server: str = Field(
         default="",
         max_length=128,
         description="peer id of the server that may change seats, batch, round length, codec, overlap and budget; "
         "`atoll run auto-tune` sets it",
     )
-    expires: Annotated[int, Since(7)] = Field(
+    expires: int = Field(
         default=0, ge=0, le=MAX_SAFE_INTEGER, description="Unix time after which the server may make no change"
     )
-    changes: Annotated[int, Since(7)] = Field(
+    changes: int = Field(
         default=0, ge=0, le=MAX_CHANGES, description="most changes that the server may make after one of the owner's"
     )
-    max_tokens: Annotated[int, Since(7)] = Field(
+    max_tokens: int = Field(
         default=0, ge=0, le=MAX_SAFE_INTEGER, description="tokens of the whole run up to which it may raise the budget"
     )
-    keep: Annotated[Strings, Since(7)] = Field(
+    keep: Strings = Field(
         default=(),
         max_length=len(TUNED_KEYS),
         description="settings that it must leave alone; `atoll run set` adds those that it sets, and budget.rounds "
         "stands for the tokens",
     )
-    until: Annotated[int, Since(DATE_PROTOCOL)] = Field(
+    until: int = Field(
         default=0, ge=0, le=2**35, description="Unix time to which `atoll run extend --days` has moved the deadline"
     )
 

@@ -157,7 +157,7 @@ class ModelledSwarm:
             pace=rules.pace,
             relay=SERVER_RATE,
             helper=SERVER_RATE * rules.helpers,
-            is_checked=rules.is_checked,
+            is_checked=rules.robust,
             counts_tokens=manifest.is_elastic,
         )
         settings = Settings(

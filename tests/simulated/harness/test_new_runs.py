@@ -31,7 +31,7 @@ def test_the_manifest_is_that_of_atoll_host_apart_from_the_initial_weights(tmp_p
     (path,) = (tmp_path / "host").glob("*.toml")
     hosted = Manifest.load(path)
     assert hosted.replace(state={"theta0": simulated.state.theta0}).written() == simulated.written()
-    assert hosted.round.is_checked
+    assert hosted.round.robust
     assert (hosted.round.nodes, hosted.round.quorum) == (8, 3)
 
 

@@ -118,7 +118,7 @@ def test_a_scenario_moves_the_bytes_of_its_real_model_and_of_real_rosters(monkey
 def test_a_scenario_has_the_settings_of_its_plan():
     rules = world_of(SCENARIOS["150m"], 20).manifest.round
     assert (rules.nodes, rules.quorum, rules.silence) == (12, 4, 15)
-    assert rules.is_checked
+    assert rules.robust
 
 
 @pytest.mark.slow

@@ -52,7 +52,7 @@ def test_every_run_has_the_features_of_a_new_run(create, options):
     manifest = create(nn.Linear(2, 2), **options)
     differing = {key for key, value in NEW_RUN.items() if attrgetter(key)(manifest) != value}
     assert differing == (set() if "peers" in options else {"round.robust", *WITH_ROBUST})
-    assert manifest.counts_work
+    assert manifest.ruleset.credits_counted_work
     assert manifest.round.nodes == options.get("peers", 0), "a batch is divided only among a known number of peers"
 
 
@@ -61,7 +61,7 @@ def test_a_run_with_peers_and_a_batch_size_has_a_hosted_runs_rules(create):
     rules = manifest.round
     assert (manifest.protocol, manifest.budget.by, rules.every) == (10, "tokens", 5 * 16 * 50)
     assert manifest.trains_through
-    assert (rules.reclaim, rules.helpers, rules.is_checked, manifest.outer.group_scaling) == (True,) * 4
+    assert (rules.reclaim, rules.helpers, rules.robust, manifest.outer.group_scaling) == (True,) * 4
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,7 @@ def test_a_run_with_peers_and_a_batch_size_has_a_hosted_runs_rules(create):
 def test_settings_that_rule_out_training_through_are_kept_and_work_still_counts(create, options, by, overlap):
     manifest = create(nn.Linear(2, 2), **{"peers": 5, "batch_size": 16} | options)
     assert (manifest.budget.by, manifest.round.overlap, manifest.trains_through) == (by, overlap, False)
-    assert manifest.counts_work
+    assert manifest.ruleset.credits_counted_work
 
 
 @pytest.mark.parametrize("merge", ["eager", "mix", "delay"])

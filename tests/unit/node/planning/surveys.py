@@ -67,7 +67,7 @@ def survey_of(manifest, homes, server=100.0, done=20, trained=None, helper_share
         relay=server * MBIT,
         helper=helper,
         relayed=relayed,
-        is_checked=rules.is_checked,
+        is_checked=rules.robust,
         counts_tokens=manifest.is_elastic,
     )
     settings = Settings(

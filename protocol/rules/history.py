@@ -1,0 +1,90 @@
+"""The rules of protocols 1 to 12, for checking what such runs have stored and for upgrading them.
+
+No other module knows a version number. Import this one inside a function, and only for an outdated manifest, so that
+a run of today never loads it. docs/spec/history.md is the specification.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from atoll.protocol.base.errors import ManifestError
+from atoll.protocol.wire.ticket import MAX_GRANT, MAX_SPEED
+
+from .ruleset import Ruleset
+from .versions import PROTOCOL, RETIRED
+
+if TYPE_CHECKING:
+    from .phases import Phase
+    from .tables.settings import Settings
+
+
+def ruleset(manifest: Settings) -> Ruleset:
+    """Return the rules of an outdated manifest's chains."""
+    version = manifest.protocol
+    rules = manifest.round
+    return Ruleset(
+        is_checked=rules.robust and rules.check,
+        has_allowances=rules.robust and rules.allowance > 0,
+        is_strict=rules.strict,
+        credits_counted_work=version >= 7 or manifest.budget.by == "tokens",
+        weighs_counted_work=version >= 7,
+        has_leeway=version >= 6,
+        attests_coefficients=version >= 10,
+        allows_boxes=version >= 4,
+        max_speed=MAX_GRANT if version >= 5 else MAX_SPEED,
+    )
+
+
+def has_granters(phase: Phase) -> bool:
+    """Return whether the badges of every server that the owner has signed were valid in an outdated phase."""
+    return phase.first.protocol >= 5
+
+
+def ranks_by_number(phase: Phase) -> bool:
+    """Return whether an outdated phase outranks all with a lower number, whoever has signed them."""
+    return phase.first.protocol < 7
+
+
+def check_outdated(phase: Phase) -> None:
+    """Raise :class:`ManifestError` if the transition to an outdated phase is one that its nodes would have refused."""
+    assert phase.previous is not None
+    if not phase.previous.needs_upgrade:
+        raise ManifestError(f"a run cannot go back from protocol {PROTOCOL} to {phase.manifest.protocol}")
+    if not phase.first.access.steerable:
+        raise ManifestError("this run can be changed only after `atoll run upgrade`")
+
+
+def has_todays_samples(manifest: Settings) -> bool:
+    """Return whether the pinned data of an outdated manifest is certain to give the samples that it gives today.
+
+    The converters do not matter, because their text is what was pinned.
+    """
+    data = manifest.data
+    source = data.get("source", "stdlib")
+    if manifest.model.get("source") == "module":
+        return True
+    if source == "stdlib":
+        return "tokenizer" not in manifest.model or data.get("sampling") == 2
+    return data.get("sampling") == 3 and (source == "text" or data.get("reader") == 5)
+
+
+def without_retired(tables: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the tables of a manifest or a draft without the :data:`.RETIRED` fields."""
+    kept = dict(tables)
+    for name, table in tables.items():
+        if isinstance(table, Mapping):
+            kept[name] = {key: value for key, value in table.items() if f"{name}.{key}" not in RETIRED}
+    return kept
+
+
+def upgraded(tables: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the tables of an outdated manifest or draft under today's rules. The pins of its data stay as they are."""
+    new = without_retired(tables) | {"protocol": PROTOCOL}
+    rules = new.setdefault("round", {})
+    if rules.get("robust") and not rules.get("allowance"):
+        rules["allowance"] = 1
+    if tables["protocol"] < 7:  # Until then, peers that had left kept their ranges of the data for good.
+        rules["reclaim"] = True
+    return new
