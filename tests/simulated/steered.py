@@ -42,7 +42,7 @@ SIGNER = FastSigner(OWNER.peer_id)
 
 
 def steerable(manifest, **access):
-    return manifest.replace(access={"steerable": True, **access}).sign(OWNER)
+    return manifest.replace(access=access).sign(OWNER)
 
 
 class Subfolder:
