@@ -12,7 +12,8 @@ from statistics import median
 from typing import TYPE_CHECKING
 
 from atoll.protocol.base import waits
-from atoll.protocol.rules.counting.contributions import contributed
+from atoll.protocol.engine.trigger.round_trigger import MEETING
+from atoll.protocol.rules.commits import contributed
 from atoll.protocol.wire.messages import NO_DIGEST, Commit, hash_of
 
 from .bound import Commit as Made
@@ -285,7 +286,7 @@ class Accounts:
 
         # Who goes over to another head soon after a partition, or as it begins, has looked for a way across it first.
         apart = [strike for strike in (self.chaos.log if self.chaos is not None else []) if strike.kind in APART]
-        looked, vain = waits.waits.LOOKING.times(rules.silence), list[Fault]()
+        looked, vain = waits.LOOKING(rules.silence), list[Fault]()
         for join in self.joins:
             ends = [
                 min(join.until, strike.at + looked)
@@ -315,7 +316,7 @@ class Accounts:
             quorum=rules.quorum,
             recovers=RECOVERS * rules.silence,
             allowed=allowed,
-            founding=waits.waits.LOOKING.times(rules.silence) + MEETING,
+            founding=waits.LOOKING(rules.silence) + MEETING,
             needs=needs,
             able=lambda group: len(group) == 1 or has_relay or any(swarm.hosts[name].reachable for name in group),
         )
