@@ -9,6 +9,7 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
+from atoll.protocol.rules.versions import RETIRED
 from atoll.protocol.wire.address import peer_of
 from atoll.protocol.wire.ticket import format_time
 
@@ -59,11 +60,11 @@ Changes = dict[str, dict[str, Any]]
 
 
 def settings_of(manifest: Manifest) -> dict[str, Any]:
-    """Return the settings of a manifest by their dotted names."""
+    """Return the settings of a manifest by their dotted names, without the retired fields of a stored one."""
     found: dict[str, Any] = {}
     for name, value in manifest.model_dump(mode="json").items():
         found |= {f"{name}.{key}": item for key, item in value.items()} if isinstance(value, dict) else {name: value}
-    return {key: value for key, value in found.items() if key not in (*_HIDDEN, "data.positions")}
+    return {key: value for key, value in found.items() if key not in (*_HIDDEN, *RETIRED, "data.positions")}
 
 
 def differences(before: Mapping[str, Any], after: Mapping[str, Any]) -> Changes:
@@ -100,6 +101,8 @@ def describe_consequence(key: str, pair: Mapping[str, Any]) -> str | None:
 
 def _in_words(key: str, before: Any, after: Any) -> list[str]:
     """Describe one change for onlookers, such as ``learning rate from 0.01 to 0.02``."""
+    if key == "protocol":
+        return [f"upgraded to protocol {after}"]
     if key == "bootstrap":
         return _peer_changes(before, after, added="added a server", removed="removed a server")
     if key == "access.banned":
