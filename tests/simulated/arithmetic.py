@@ -61,9 +61,9 @@ class ArithmeticToy:
     """Takes the place of :class:`.learning.Toy`, in a run with the rules of a new one."""
 
     def __init__(self, *, nodes=4, rounds=1000, parameters=8192, rules=None, access=None):
-        rules = {"check": True, "strict": True, "reclaim": True, "quorum": 2} | (rules or {})
+        rules = {"reclaim": True, "quorum": 2} | (rules or {})
         manifest = elastic_manifest(nodes=nodes, parameters=parameters, rules=rules, rounds=rounds)
-        self.manifest = manifest.replace(access={"steerable": True} | (access or {}))
+        self.manifest = manifest.replace(access=access or {})
         self.initial = start_params(parameters)
         self.inner, self.model = SimpleNamespace(batch=BATCH), SimpleNamespace(context=TOKENS)
 

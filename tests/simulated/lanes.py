@@ -45,9 +45,7 @@ def initial(parameters=PARAMETERS):
     return np.linspace(-1, 1, parameters, dtype=np.float32)
 
 
-def staged_manifest(
-    count=3, *, rounds=6, stages=None, batch=SHAPE.batch, parameters=PARAMETERS, protocol=3, codec=None, **rules
-):
+def staged_manifest(count=3, *, rounds=6, stages=None, batch=SHAPE.batch, parameters=PARAMETERS, codec=None, **rules):
     rules = {"inner_steps": 4, "quorum": 2, "silence": SILENCE, "weight_cap": 2**30} | rules
     rules.setdefault("first_lease", 2 * rules["inner_steps"] * batch)
     layers = [[parameters // 2]] * (2 * count) if rules.get("fragments", 1) > 1 else []
@@ -66,8 +64,7 @@ def staged_manifest(
             **{"codec": codec} if codec else {},
         )
 
-    made = make(GlobalState.fresh(make("0" * 64).stage_manifests[0].layout, initial(parameters)).digest().hex())
-    return made if made.protocol >= protocol else made.replace(protocol=protocol)
+    return make(GlobalState.fresh(make("0" * 64).stage_manifests[0].layout, initial(parameters)).digest().hex())
 
 
 class FakeStage(Compute):

@@ -38,7 +38,7 @@ from atoll.protocol.wire.messages import hash_of
 from tests.support.patching import override
 
 from .faults import Chaos
-from .swarm import Swarm, manifest, with_protocol
+from .swarm import Swarm, manifest
 
 LIES = ("huge", "subtle", "drop", "forge")
 """What leaves a proof. huge: its first average is a thousand times too large. subtle: all point backwards. drop: it
@@ -55,12 +55,11 @@ GROSS = 10
 """An average is grossly false if it is this many times as large as any chunk that an honest member brought."""
 
 
-def checked(*, chunks=16, protocol=None, **sections):
-    """Return the manifest of a run with checks, by default with the lowest protocol version that has its features."""
-    sections["round"] = {"robust": True, "check": True, **sections.get("round", {})}
+def checked(*, chunks=16, **sections):
+    """Return the manifest of a run whose members check the reducers."""
+    sections["round"] = {"robust": True, **sections.get("round", {})}
     sections["state"] = {"chunk": 64, **sections.get("state", {})}
-    run = manifest(parameters=1000 if chunks == 16 else 64 * chunks, **sections)
-    return run if protocol is None else with_protocol(run, protocol)
+    return manifest(parameters=1000 if chunks == 16 else 64 * chunks, **sections)
 
 
 @dataclass
@@ -348,8 +347,8 @@ def trial(seed):
 
 def cost(case):
     """Return the mean seconds and bytes of an honest round of 128 chunks of 4096 values."""
-    peers, bandwidth, check = case
-    rules = {"robust": True, "check": check, "pace": "majority", "silence": 5.0, "inner_steps": 4}
+    peers, bandwidth, is_robust = case
+    rules = {"robust": is_robust, "pace": "majority", "silence": 5.0, "inner_steps": 4}
     run = manifest(parameters=1 << 19, state={"chunk": 4096}, round=rules, budget={"rounds": 1000})
     swarm = dishonest(peers, {}, run, bandwidth=bandwidth, steps={f"p{number}": 5.0 for number in range(peers)})
     override(swarm, "_check_mean", lambda *args: None)

@@ -126,12 +126,12 @@ class Claims:
 def claims_of(body, manifest, inside):
     rules = manifest.round
     uncapped = np.array(weights(body, manifest, cap=False))[inside]
-    if rules.is_guarded:
+    if rules.robust:
         speed = np.array(speeds(body, manifest))[inside]
         weight = np.minimum(uncapped, (speed if rules.nodes else np.minimum(speed, 2)) * median_high(uncapped))
         steps = np.array([max(body.seal.members[i].steps, 1) for i in inside])
         steps = steps / median_high(steps)
-        lengths = np.clip(steps, 1 / 4, 1 if rules.strict and rules.nodes else speed)
+        lengths = np.clip(steps, 1 / 4, 1 if rules.nodes else speed)
     else:
         weight = np.array(weights(body, manifest))[inside]
         steps = np.array([min(max(body.seal.members[i].steps, 1), rules.inner_steps) for i in inside])
@@ -143,8 +143,8 @@ def clipped_as_claimed(x, claims, centre_weight, manifest, leeway, spared):
     """Return the result of :func:`clipped` for untrimmed rows."""
     rows = x * trim_of(np.linalg.norm(x, axis=1), claims.lengths, claims.surplus)[:, None]
     used = fitted(np.linalg.norm(rows, axis=1), claims.lengths, manifest)
-    least = 0.75 if manifest.protocol >= 6 and len(x) == 3 else 0.01
-    guarded, divided = manifest.round.is_guarded, manifest.round.nodes > 0
+    least = 0.75 if len(x) == 3 else 0.01
+    guarded, divided = manifest.round.robust, manifest.round.nodes > 0
     granted = claims.weight if claims.uses_speeds else None
     return clipped(rows, centre_weight, claims.shortfall, used, guarded, divided, leeway, least, spared, granted)
 

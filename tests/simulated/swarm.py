@@ -177,10 +177,6 @@ class WatchedSigner(FastSigner):
         return super().sign(message)
 
 
-def with_protocol(run: Manifest, protocol: int) -> Manifest:
-    return Manifest.model_validate(run.model_dump() | {"protocol": protocol})
-
-
 def first(units: tuple[range, ...], count: int) -> tuple[range, ...]:
     """The first so many of some units."""
     found = []

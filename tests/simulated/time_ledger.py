@@ -113,7 +113,7 @@ def shares(looks, weights, kinds=KINDS):
 def allowed_tokens(swarm, body, number):
     """Return the most tokens that count for a member of a commit."""
     rules = swarm.manifest.round
-    if not rules.is_guarded:
+    if not rules.robust:
         return math.inf
     shares = zip(body.seal.members, contributed(body.seal, body.chunks, swarm.layout), strict=True)
     usual = median_high([member.weight for member, arrived in shares if arrived] or [0])
@@ -125,8 +125,8 @@ def kept_of(swarm, body, number, trained):
     members, rules = body.seal.members, swarm.manifest.round
     member, bringing = members[number], [member for member in members if member.weight]
     kept = min(rules.weight_cap / trained, 1.0)
-    if rules.is_guarded:
-        allowance = 1 if rules.strict and rules.nodes else speeds(body, swarm.manifest)[number]
+    if rules.robust:
+        allowance = 1 if rules.nodes else speeds(body, swarm.manifest)[number]
         most_tokens = allowed_tokens(swarm, body, number)
         most_steps = allowance * max(median_high(each.steps for each in bringing), 1)
         kept *= min(most_tokens / member.weight, most_steps / max(member.steps, 1), 1.0)

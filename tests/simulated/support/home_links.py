@@ -11,13 +11,13 @@ from atoll.protocol.wire.identity import Ed25519Signer
 
 from ..liars import Dishonest
 from ..server import Server
-from ..swarm import manifest, with_protocol
+from ..swarm import manifest
 
 UPLINK, PARAMETERS, CHUNKS = 1e5, 1 << 16, 32
 """With float32, a contribution takes 2.6 s."""
 SERVER = Ed25519Signer.from_seed(bytes(32)).peer_id
 """A relay needs a real id, because addresses contain it."""
-NEW_RUN = {"robust": True, "check": True, "allowance": 1, "pace": "majority", "helpers": True}
+NEW_RUN = {"robust": True, "allowance": 1, "pace": "majority", "helpers": True}
 
 
 def homes(
@@ -30,7 +30,6 @@ def homes(
     conduct=None,
     rules=None,
     slow=0,
-    protocol=None,
     **sections,
 ):
     """Return a swarm whose last peers have the open ports, and whose first ``slow`` have a tenth of the upload.
@@ -40,8 +39,6 @@ def homes(
     rules = {**NEW_RUN, "quorum": peers // 2 + 1, "inner_steps": 10, **(rules or {})}
     sections = {"codec": {"name": "float32"}, "state": {"chunk": PARAMETERS // CHUNKS}, **sections}
     run = manifest(parameters=PARAMETERS, round=rules, **{"budget": {"rounds": 1000}, **sections})
-    if protocol is not None:
-        run = with_protocol(run, protocol)
     names = [f"p{number}" for number in range(peers)]
     caps = {name: Caps(UPLINK / 10 if number < slow else UPLINK, 5 * UPLINK) for number, name in enumerate(names)}
     swarm = Dishonest(run, conduct=conduct or {}, caps=caps, steps=dict.fromkeys(names, 0.5), window=1 << 14, log=False)
