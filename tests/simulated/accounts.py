@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from atoll.protocol.base import waits
 from atoll.protocol.engine.trigger.round_trigger import MEETING
-from atoll.protocol.rules.commits import contributed
+from atoll.protocol.rules.counting.contributions import contributed
 from atoll.protocol.wire.messages import NO_DIGEST, Commit, hash_of
 
 from .bound import Commit as Made
