@@ -54,10 +54,10 @@ def trim_of(norms: np.ndarray, lengths: np.ndarray, surplus: np.ndarray) -> np.n
     return np.clip(np.median(norms / lengths) * lengths / np.maximum(norms, 1e-300), 1 / surplus, 1)
 
 
-def fitted(norms: np.ndarray, lengths: np.ndarray, manifest: Manifest) -> np.ndarray:
+def fitted(norms: np.ndarray, lengths: np.ndarray) -> np.ndarray:
     """The lengths by which contributions with these trimmed norms are clipped."""
     usual = np.median(norms / lengths)
-    if manifest.protocol < 6 or not usual:
+    if not usual:
         return lengths
     return np.array([min(max(norm / usual, 1 / 4), max(most, 1)) for norm, most in zip(norms, lengths, strict=True)])
 
@@ -66,10 +66,9 @@ def kept_of(length: float, limit: float) -> float:
     return 1.0 if length <= limit else limit / length if length <= 2 * limit else 4 * (limit / length) ** 3
 
 
-def leeways(weight: list[int], manifest: Manifest) -> np.ndarray:
+def leeways(weight: list[int]) -> np.ndarray:
     """The factors by which the limits of contributions with these weights are wider."""
-    widest = 4 if manifest.protocol >= 6 else 1
-    return np.array([min(max(median_high(weight) / each, 1) ** 0.5, widest) for each in weight])
+    return np.array([min(max(median_high(weight) / each, 1) ** 0.5, 4) for each in weight])
 
 
 def norm_factors(norms: np.ndarray, lengths: np.ndarray, leeway: np.ndarray | float = 1.0, spared=0.0) -> np.ndarray:
@@ -106,7 +105,7 @@ class Claims:
     lengths: np.ndarray
     shortfall: float
     steps: np.ndarray
-    """As multiples of the median, or the lengths in a run without allowances."""
+    """As multiples of the median."""
     uses_speeds: bool = False
 
     @property
@@ -114,7 +113,7 @@ class Claims:
         return np.maximum(self.steps / self.lengths, 1)
 
     def trusted(self, trust):
-        """The claims that count in a strict run, if each member gets this share of its speed."""
+        """The claims that count if each member gets this share of its speed."""
         plain_weight, plain_lengths = np.minimum(self.weight, median_high(self.weight)), np.minimum(self.lengths, 1)
         more = self.lengths - plain_lengths
         shortfall = self.shortfall * np.average(trust, weights=more) if more.any() else 0.0
@@ -126,27 +125,22 @@ class Claims:
 def claims_of(body, manifest, inside):
     rules = manifest.round
     uncapped = np.array(weights(body, manifest, cap=False))[inside]
-    if rules.robust:
-        speed = np.array(speeds(body, manifest))[inside]
-        weight = np.minimum(uncapped, (speed if rules.nodes else np.minimum(speed, 2)) * median_high(uncapped))
-        steps = np.array([max(body.seal.members[i].steps, 1) for i in inside])
-        steps = steps / median_high(steps)
-        lengths = np.clip(steps, 1 / 4, 1 if rules.nodes else speed)
-    else:
-        weight = np.array(weights(body, manifest))[inside]
-        steps = np.array([min(max(body.seal.members[i].steps, 1), rules.inner_steps) for i in inside])
-        steps = lengths = np.clip(steps / np.median(steps), 1 / 4, 4)
+    speed = np.array(speeds(body, manifest))[inside]
+    weight = np.minimum(uncapped, (speed if rules.nodes else np.minimum(speed, 2)) * median_high(uncapped))
+    steps = np.array([max(body.seal.members[i].steps, 1) for i in inside])
+    steps = steps / median_high(steps)
+    lengths = np.clip(steps, 1 / 4, 1 if rules.nodes else speed)
     return Claims(weight, lengths, shortfall_of(weight, uncapped, lengths), steps)
 
 
 def clipped_as_claimed(x, claims, centre_weight, manifest, leeway, spared):
     """Return the result of :func:`clipped` for untrimmed rows."""
     rows = x * trim_of(np.linalg.norm(x, axis=1), claims.lengths, claims.surplus)[:, None]
-    used = fitted(np.linalg.norm(rows, axis=1), claims.lengths, manifest)
+    used = fitted(np.linalg.norm(rows, axis=1), claims.lengths)
     least = 0.75 if len(x) == 3 else 0.01
-    guarded, divided = manifest.round.robust, manifest.round.nodes > 0
+    divided = manifest.round.nodes > 0
     granted = claims.weight if claims.uses_speeds else None
-    return clipped(rows, centre_weight, claims.shortfall, used, guarded, divided, leeway, least, spared, granted)
+    return clipped(rows, centre_weight, claims.shortfall, used, True, divided, leeway, least, spared, granted)
 
 
 def clipped(x, weight, shortfall, lengths, guarded, divided, leeway=1.0, least=0.01, spared=0.0, granted=None):
@@ -267,16 +261,15 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
         weight = shares = {i: roster_weight[i] for i in inside}
         if robust := manifest.round.robust and bool(inside):
             rows = np.array(list(values.values()))
-            claims = plain = claims_of(body, manifest, inside)
+            claims = claims_of(body, manifest, inside)
             weight = dict(zip(inside, claims.weight, strict=True))
-            leeway = leeways(claims.weight, manifest)
-            if is_strict := manifest.round.robust:
-                plain = replace(claims.trusted(np.zeros(len(inside))), uses_speeds=False)
+            leeway = leeways(claims.weight)
+            plain = replace(claims.trusted(np.zeros(len(inside))), uses_speeds=False)
             spared = floor_of(body, manifest, index, inside, plain.lengths) if manifest.round.minority else 0.0
             has_centre = not radial and (manifest.codec.name != "sparse" or part.is_exact(index))
-            if is_strict and radial:
+            if radial:
                 claims = plain
-            elif is_strict:
+            else:
                 kept = clipped_as_claimed(rows, plain, plain.weight, manifest, leeway, spared)[2] if has_centre else 1
                 claims = claims.trusted(kept * agreement(rows))
             shares = dict(zip(inside, claims.weight, strict=True))
@@ -290,7 +283,7 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
                 rest[max(starts[tensor] - span.start, 0) : max(starts[tensor + 1] - span.start, 0)] = False
             measured = np.array([np.linalg.norm(values[i][rest]) for i in inside])
             trim = trim_of(measured, lengths, surplus)
-            factors = trim * norm_factors(trim * measured, fitted(trim * measured, lengths, manifest), leeway, spared)
+            factors = trim * norm_factors(trim * measured, fitted(trim * measured, lengths), leeway, spared)
             for i, factor in zip(inside, factors, strict=True):
                 values[i][rest] *= factor
         for tensor, size in enumerate(sizes):
@@ -303,7 +296,7 @@ def expected(body: Body, manifest: Manifest, x: list[np.ndarray | None]) -> list
             if robust:
                 stated = np.array(list(norms.values()))
                 stated *= trim_of(stated, lengths, surplus)
-                factors = norm_factors(stated, fitted(stated, lengths, manifest), leeway)
+                factors = norm_factors(stated, fitted(stated, lengths), leeway)
                 norms = dict(zip(inside, stated * factors, strict=True))
             others = {i: max((norms[j] for j in inside if j != i), default=0.0) for i in inside}
             bound = {i: min(norms[i], 100 * others[i]) if others[i] else norms[i] for i in inside}
