@@ -62,7 +62,7 @@ def check_run(folder: Path) -> None:
     run_id, manifest = read_manifest(folder / "manifest.toml")
     print(f"run     {run_id.hex()}, signed by {manifest['owner']}")
     refuse_other_settings(manifest)
-    refuse_later_phases(folder, manifest)
+    refuse_later_phases(folder)
 
     chain = read_chain(folder)
     check_chain(chain, run_id, manifest)
@@ -329,14 +329,13 @@ def has_signed(peer: str, message: bytes, signature: bytes) -> bool:
 # Other values change the averages, the outer step or who may vote. None stands for a field that the manifest leaves
 # out, as it does with one that has its default.
 SUPPORTED: dict[str, list[Any]] = {
-    "protocol": [10, 11, 12],
+    "protocol": [10, 11, 12, 13],
     "stages.count": [None],
     "codec.name": ["int8", "int4", "int2"],
     "codec.version": [None],
     "outer.optimizer": ["nesterov"],
     "round.average": [None],
     "round.robust": [True],
-    "round.check": [True],
     "state.buffers": [None],
     "state.exact": [None],
     "access.admit": ["open"],
@@ -380,6 +379,8 @@ def refuse_other_settings(manifest: Manifest) -> None:
     for key, values in SUPPORTED.items():
         value = manifest.get(key)
         require(value in values, f"this script does not cover {key} = {json.dumps(value or False)}")
+    # A stored run could be robust without attestations. See history.md.
+    require(manifest["protocol"] >= 13 or "round.check" in manifest, "this script does not cover round.check = false")
     # With `round.nodes`, the factor of group scaling is always 1. See protocol.md, The batch.
     is_scaled = manifest.get("outer.group_scaling", False) and manifest["round.nodes"] == 0
     require(not is_scaled, "this script does not cover outer.group_scaling without round.nodes")
@@ -387,11 +388,11 @@ def refuse_other_settings(manifest: Manifest) -> None:
     require(is_one_at_a_time, "this script does not cover a round.overlap that puts several rounds in flight")
 
 
-def refuse_later_phases(folder: Path, manifest: Manifest) -> None:
+def refuse_later_phases(folder: Path) -> None:
     """Refuse a run that its owner or its server has changed, paused or stopped. See phases.md, Records."""
     path = folder / "phases/records"
     # Without the records, the weights from before a rewind would pass for the run's.
-    require(path.parent.is_dir() or not manifest.get("access.steerable"), f"{folder} has no phases/; copy that too")
+    require(path.parent.is_dir(), f"{folder} has no phases/; copy that too")
     with reading(path):
         records = msgpack.decode(path.read_bytes(), type=list[bytes]) if path.exists() else []
         tags = {msgpack.decode(record)[0][0] for record in records}

@@ -28,7 +28,7 @@ from atoll.protocol.base.units import several
 
 from . import report as reports
 from .analysis import Terms, survey
-from .jobs import BASELINE, SWEEP_SEED, Job, aa_row, baseline_row
+from .jobs import BASELINE, SWEEP_SEED, Job, aa_row, baseline_row, by_subject
 from .link import Link
 from .plot import plot
 from .results import Results, code_version, writing
@@ -200,12 +200,12 @@ def _run_all(rows: list[Row], terms: Terms, results: Results, options: CompareOp
 
 
 def _finder(results: Results, options: CompareOptions) -> Any:
-    by_subject = {record.get("subject"): record for record in results.found.values()} if options.any_code else {}
+    any_code = by_subject(results.found.values()) if options.any_code else {}
 
     def find(job: Job) -> Mapping[str, Any] | None:
         found = results.get(job.key(code_version(job.row.scenario.real)))
-        if found is None and by_subject:
-            found = next((by_subject[subject] for subject in job.subjects() if subject in by_subject), None)
+        if found is None and any_code:
+            found = next((any_code[subject] for subject in job.subjects() if subject in any_code), None)
         return found
 
     return find

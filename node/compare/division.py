@@ -31,7 +31,7 @@ def seated(section: RoundSection, online: Sequence[int], before: Sequence[int] =
 
 def allowed_tokens(section: RoundSection, tokens: Sequence[int]) -> Sequence[int]:
     """Return how many of each peer's ``tokens`` its allowance covers."""
-    if not section.is_guarded:
+    if not section.robust:
         return tokens
     speed = section.allowance
     if section.nodes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import pairwise
@@ -14,13 +14,15 @@ from typing import Any
 from blake3 import blake3
 
 from atoll.node.models.config import InnerConfig, read_model_table
-from atoll.protocol.base.errors import UsageError
+from atoll.protocol.base.errors import ConfigError, UsageError, VersionError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.tables.canonical_form import LATER, OPTIONAL
+from atoll.protocol.rules.tables.defaults import with_version
 
 from .division import seated
 from .rows import Row, changed
 from .scenario import Scenario
+from .supported import under_todays_rules
 from .ticks import groups, round_ticks, run_ticks
 from .timetable import draws, rounds_made, rounds_within, run_seconds
 
@@ -37,32 +39,8 @@ WITHOUT_EFFECT: Mapping[str, tuple[str, ...]] = {
 }
 """Manifest fields that do not affect a simulated run, and so stay out of its key. The ``round`` fields do affect
 real nodes."""
-NEWER = {
-    ("access", "banned"),
-    ("state", "exact"),
-    ("state", "selective"),
-    ("audit", "auditor"),
-    ("round", "helpers"),
-    ("tuning", "until"),
-    ("tuning", "max_tokens"),
-    ("tuning", "keep"),
-    ("round", "check"),
-    ("tuning", "changes"),
-    ("round", "strict"),
-    ("round", "reclaim"),
-    ("audit", "remove"),
-    ("tuning", "expires"),
-    ("round", "minority"),
-    ("round", "nodes"),
-    ("access", "steerable"),
-    ("tuning", "server"),
-    ("codec", "density"),
-    ("round", "allowance"),
-    ("round", "pace"),
-    ("budget", "by"),
-    ("audit", "pardoned"),
-}  # TEMPORARY
-"""The fields that stored runs may lack. They stay out of a key while they have their defaults."""
+_HASHED_AT_DEFAULT = {("round", "eager"), ("round", "max_age"), ("round", "weights"), ("round", "average")}
+"""The optional fields that stored keys cover even at their defaults. The others stay out while they have theirs."""
 _PLAIN_ROUNDS = {
     "by": "steps", "every": 0, "overlap": 0, "merge": "carry", "eager": 0.5, "fragments": 1, "packing": "balanced",
     "least_steps": 0, "weights": "tokens",
@@ -135,28 +113,14 @@ class Job:
                 del manifest[section][name]
         del manifest["state"]["embeddings"]  # Follows from [model].
         del manifest["state"]["columns"]  # Follows from [model].
-        for section, name in (("codec", "rank"), ("codec", "window"), ("codec", "kept"), ("round", "least_steps")):
-            if not manifest[section][name]:
-                del manifest[section][name]
-        if not manifest["state"]["buffers"]:
-            del manifest["state"]["buffers"]
-        for section, name in (("round", "robust"), ("outer", "group_scaling")):
-            if not manifest[section][name]:
-                del manifest[section][name]
-        for section, name in NEWER:
-            if manifest.get(section, {}).get(name) == OPTIONAL[section, name]:
-                del manifest[section][name]
+        if manifest["round"]["stale"] == "keep":
+            del manifest["round"]["max_age"]
         manifest["codec"]["version"] = codec_version or manifest["codec"]["version"]
-        if manifest["codec"]["version"] == 1:
-            del manifest["codec"]["version"]
+        for (section, name), default in OPTIONAL.items():
+            if (section, name) not in _HASHED_AT_DEFAULT and manifest.get(section, {}).get(name) == default:
+                del manifest[section][name]
         if manifest["outer"]["period"] == 1:
             del manifest["outer"]["period"]
-        if manifest["round"]["stale"] == "keep":
-            for name in ("stale", "max_age"):
-                del manifest["round"][name]
-        if manifest["round"]["by"] == "steps":
-            for name in ("by", "every"):
-                del manifest["round"][name]
         # Stored keys hash these two fields as part of the scenario.
         once = {name: manifest["round"].pop(name) for name in ("weights", "average")}
         scenario = {**described["scenario"], **once}
@@ -172,6 +136,30 @@ class Job:
             scenario["step_time"] = None
         text = json.dumps([{**described, "manifest": manifest, "scenario": scenario}, code], sort_keys=True)
         return blake3(text.encode()).hexdigest()[:32]
+
+
+def by_subject(records: Collection[Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
+    """Index stored results by their subjects. One of an earlier protocol also stands in for its upgraded run."""
+    stand_ins = {subject: record for record in records if (subject := _upgraded_subject(record))}
+    return stand_ins | {record.get("subject", ""): record for record in records}
+
+
+def _upgraded_subject(record: Mapping[str, Any]) -> str | None:
+    """Return the subject that a result with an outdated manifest has under today's rules, or None for any other."""
+    try:
+        tables = {**record["manifest"], "name": "stored", "access": Manifest.SUGGESTED["access"]}
+        codec = {key: value for key, value in tables["codec"].items() if key != "version"}
+        stored = Manifest.from_dict(tables | {"codec": with_version(codec)})
+        scenario = Scenario.model_validate(record["scenario"])
+        seed = record["seed"]
+    except (KeyError, TypeError, ValueError, ConfigError, VersionError):
+        return None
+    if not stored.is_outdated:
+        return None
+    if record.get("subject") not in Job(Row("stored", stored, scenario), seed, stored).subjects():
+        return None  # The key keeps it apart, because such a run is now simulated differently.
+    current = under_todays_rules(stored)
+    return Job(Row("stored", current, scenario), seed, current).key("", tables["codec"].get("version", 1))
 
 
 def job(row: Row, seed: int, tokens: int | None) -> Job:

@@ -275,7 +275,7 @@ class Scheduler(ABC, Generic[PeerT]):
 
         def place(number: int) -> tuple[int, int, int]:
             peer = self.peers[number]
-            return -peer.ages[fragment] * rules.is_guarded, -peer.tokens[fragment], number
+            return -peer.ages[fragment] * rules.robust, -peer.tokens[fragment], number
 
         return sorted(self._contributors(fragment), key=place)[: rules.max_group]
 

@@ -46,7 +46,7 @@ def check_supported(tables: Mapping[str, Any], prefix: str = "") -> None:
 
 
 def read_manifest(path: Path) -> Manifest:
-    """Read a manifest or a draft for a comparison.
+    """Read a manifest or a draft for a comparison. An outdated one is upgraded.
 
     The check for support comes first, because completing a draft may download its model or read all of its data.
 
@@ -55,4 +55,13 @@ def read_manifest(path: Path) -> Manifest:
     """
     with naming(path):
         check_supported(normalised(read_toml(read_manifest_file(path))))
-    return read_template(path)
+    return under_todays_rules(read_template(path))
+
+
+def under_todays_rules(manifest: Manifest) -> Manifest:
+    """Return an unsigned, upgraded copy of an outdated manifest, and any other as it is."""
+    if not manifest.is_outdated:
+        return manifest
+    from atoll.protocol.rules import history
+
+    return Manifest.from_dict(history.upgraded(manifest.model_dump(exclude={"owner", "signature"})))

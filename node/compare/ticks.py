@@ -46,7 +46,7 @@ def round_ticks(scenario: Scenario, section: RoundSection, step_tokens: int) -> 
         while counted_tokens([int(ticks * speed) * step_tokens for speed in fastest], section) < section.every:
             ticks += 1
         return ticks
-    majority = min(scenario.peers // 2 + 1, section.max_group) if section.is_guarded else 1
+    majority = min(scenario.peers // 2 + 1, section.max_group) if section.robust else 1
     speed = fastest[min(max(section.quorum, majority), scenario.peers) - 1]
     ticks = 1
     while int(ticks * speed) < (1 if timed else section.inner_steps):

@@ -253,8 +253,8 @@ class CenteredClipping(ClippedNorms):
             gram = products(codec, payloads, size)
         clipping = robust.clip_centered(gram, sizes)
         if clipping.is_delicate and (has_kernels or sizes.is_lenient):
-            # Rounding could change the result, so all peers must round alike. From protocol 6 on, they hardly round at
-            # all. Earlier releases use float32 on the decoded values, and a more exact result could fail their checks.
+            # Rounding could change the result, so all peers must round alike, and float64 hardly rounds at all. The
+            # reducers of stored chains without leeway used float32, and a more exact result could make them liars.
             clipping = robust.clip_centered(of_decoded(is_precise=sizes.is_lenient), sizes)
         return clipping
 
@@ -263,7 +263,7 @@ class ClippedRadial(ClippedNorms):
     """Radial merging with clipped norms. Directions have length 1 already, so they stay as they are.
 
     Each tensor's stated norms are clipped before they go into the averaged chunk. The chunk's remaining values, which
-    belong to embeddings, are clipped by their measured norm. Granted speeds that a strict run holds apart stay unused,
+    belong to embeddings, are clipped by their measured norm. Granted speeds, which are held apart, stay unused,
     because the shares of the directions must have the same bits on every machine.
     """
 

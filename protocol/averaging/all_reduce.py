@@ -6,7 +6,7 @@ with a u8 kind:
 
 - 0, no body: a keep-alive while there is nothing to send.
 - 1, index u32, payload: the member's contribution to a chunk, encoded with the run's codec. With radial merging
-  (:mod:`atoll.protocol.diloco.radial`) the norms of the chunk's tensors come first. With ``round.check`` the member's
+  (:mod:`atoll.protocol.diloco.radial`) the norms of the chunk's tensors come first. With ``round.robust`` the member's
   signature comes last (:func:`.evidence.signed_suffix`), and is left out of the hash in the end frame.
 - 2, index u32, averaged chunk: the reducer's answer (see :mod:`atoll.protocol.rules.averaged_chunk`).
 - 3, count u32, hash: the end of this direction. The hash is BLAKE3 over the chunks sent in this direction of this
@@ -189,7 +189,7 @@ async def exchange(  # noqa: PLR0915 - the two directions of one stream, which s
         own: This member's contribution, or None if it only receives.
         sink: Called with the index, bytes and hash of each averaged chunk once it has been validated.
         course: The order of the partition, if the round has slow members.
-        notary: Signs the contributions and verifies the averages, in a run with ``round.check``.
+        notary: Signs the contributions and verifies the averages, in a run with ``round.robust``.
         gate: Awaited with each position before its contribution is sent.
 
     Raises:

@@ -49,16 +49,16 @@ MAX_DOUBTS = 2
 
 
 class Checker:
-    """Checks the reducers of one round. It exists only with ``round.check``, in a round that has averages.
+    """Checks the reducers of one round. It exists only with ``round.robust``, in a round that has averages.
 
     A reducer that fails a check is added to ``state.presence.doubted``, and its averages are withdrawn.
     """
 
     def __init__(self, state: RoundState) -> None:
         around = state.around
-        assert around.checks is not None
+        assert around.robusts is not None
         self._state = state
-        self._checks = around.checks
+        self._checks = around.robusts
         self.notary = Notary(around.manifest, state.roster, around.signer)
         self._key = around.transport.nonce()
         """The secret from which this member's sample follows."""

@@ -2,7 +2,7 @@
 
 A member or the auditor sends one frame: the roster id and the hash of an averaged chunk. The reducer answers with one
 frame for each of that chunk's contributors, in roster order, which holds the contribution and its signature
-(:func:`signed_suffix`). From protocol 10, the frame ends with the coefficient that the reducer gave this contribution.
+(:func:`signed_suffix`). The frame ends with the coefficient that the reducer gave this contribution.
 """
 
 from __future__ import annotations

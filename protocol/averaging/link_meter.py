@@ -16,10 +16,6 @@ from atoll.protocol.membership.bandwidth import Account, Reading
 from atoll.protocol.rules.counting.contributions import members_in
 from atoll.protocol.wire.messages import Commit, Roster, size_of
 
-# The released names of two waits.
-LATE = 1 / waits.LATENCY.part
-BRIEF = waits.COLD_START.times
-
 AS_PLANNED = 1.1
 """A round went as planned if it took at most this multiple of its ideal transfer time and spare time, and latency."""
 LONGEST_ON_TIME = 1.5

@@ -4,9 +4,9 @@ A proof needs no state besides the chain's manifest. The reducer has signed the 
 the contributions that it merged, so nobody can make a proof against it from other contributions or another roster.
 
 Clipping rounds differently on each machine, and a codec can magnify that: ``int2`` turns a thousandth into a tenth.
-From protocol 10, the reducer therefore signs its coefficients too. The merge that they give must be close to the
-checker's own before it is encoded, and must then encode to exactly the average's bytes. Earlier runs compare the
-decoded average with the checker's merge, and have to allow for the codec's error.
+The reducer therefore signs its coefficients too. The merge that they give must be close to the checker's own before it
+is encoded, and must then encode to exactly the average's bytes. A stored proof can lack the coefficients
+(``Ruleset.attests_coefficients``). Its decoded average is compared with the checker's merge, within the codec's error.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ from .inspection.magnitudes import Floats, Gauge, rms
 from .notary import Notary
 
 CODEC_LEEWAY = 1.25
-"""Before protocol 10, an average may be this many times as far from the repeated merge as the codec would put it."""
+"""An average without coefficients may be this many times as far from the repeated merge as the codec would put it."""
 ROUNDING = 0.01
 """Two merges may differ by this share of their length or of the median contribution's, whichever is larger. Clipping
 uses matrix products, whose rounding differs between machines and is magnified if the contributions are nearly equal."""
 SMALL_GROUP = 9
-"""From protocol 10, the median contribution's length counts in full only up to this many contributors. Beyond that it
+"""With coefficients, the median contribution's length counts in full only up to this many contributors. Beyond that it
 shrinks as the mean of unrelated contributions does, so that a reducer can move such a mean by at most 3 %."""
 RADIAL_ROUNDING = 0.02
 """The share by which a coefficient of radial merging may differ. It scales only embeddings, which can be far shorter
@@ -78,7 +78,7 @@ class Attested(NamedTuple):
 
     contributions: list[memoryview]
     coefficients: bytes
-    """They are empty before protocol 10."""
+    """They are empty in a stored chain that attests none."""
 
 
 def signed_limit(codec: Codec, elements: int, merging: Merging) -> int:
@@ -183,7 +183,7 @@ def _are_signed(notary: Notary, index: int, inside: Sequence[int], inputs: Seque
 def _difference(gauge: Gauge, averaged: Averaged, contributions: list[memoryview], coefficients: bytes) -> str | None:
     """Merge the contributions, and return how the average differs from the result, or None if it does not.
 
-    ``coefficients`` are those that the reducer has attested. They are empty before protocol 10.
+    ``coefficients`` are those that the reducer has attested. They are empty in a stored chain that attests none.
     """
     index = averaged.index
     inside = gauge.inside(averaged)

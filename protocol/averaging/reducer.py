@@ -58,7 +58,7 @@ class Reducer(Waiting, Serving):
         witness: An audit hook that is told of each average.
         course: The order of the partition, if the round has slow members.
         on_burst: Called with a member and the bytes that it sent before it first had to wait for this reducer.
-        attester: Verifies the contributions and attests the averages, in a run with ``round.check``.
+        attester: Verifies the contributions and attests the averages, in a run with ``round.robust``.
         throttle: Awaited with the bytes that each average takes to reach all members.
         unmeasured_wait: The seconds that a member which has stated no upload may take, however fast the others are.
     """

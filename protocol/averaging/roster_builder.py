@@ -16,8 +16,6 @@ from atoll.protocol.rules.deadline import ASSUMED, deadline_seconds
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.pace import Pacing, Slack, choose_pace, most_slow
 from atoll.protocol.rules.statements import has_valid_statement
-
-MERGING_PROTOCOL = 3  # TEMPORARY
 from atoll.protocol.wire.control_messages import Ballot, Join
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import (
@@ -238,8 +236,6 @@ def _reducer_selector(
     """Return a function that selects those among some members of a roster that can reduce."""
     # Every member opens a stream to each reducer, so a reducer must accept connections.
     can_be_called = [member.reachable or is_relayed(PeerId(member.peer)) for member in members]
-    if manifest.protocol < MERGING_PROTOCOL and not all(can_be_called):  # The first release cannot use a relay.
-        can_be_called = [member.reachable for member in members]
 
     def select_reducers(among: Sequence[int]) -> list[int]:
         candidates = [number for number in among if can_be_called[number] and members[number].peer not in unfit]

@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from atoll.protocol.base import waits
 from atoll.protocol.base.aio import Wakeup
 from atoll.protocol.base.errors import Fault, RoundAborted
 from atoll.protocol.base.refusal_log import Events
@@ -32,8 +31,6 @@ from .link_meter import LinkMeter
 from .reducing.averages import Averages
 from .reducing.presence import Presence
 from .replica import Replica
-
-CHUNK_RETRY = waits.RETRY.times  # The released name.
 
 
 @dataclass
@@ -60,7 +57,7 @@ class Surroundings:
     witness: AuditHook | None = None
     """An audit hook that is told what this peer sends and averages in this round."""
     checks: Checks | None = None
-    """The evidence and the known liars, which outlast a round. A run with ``round.check`` needs it."""
+    """The evidence and the known liars, which outlast a round. A run with ``round.robust`` needs it."""
     previous: Callable[[int], bytes | None] = field(default=lambda index: None)
     """Returns a chunk of the last commit of the round's fragment, if it is known. It is called from any thread."""
     relay: Relay = field(default_factory=Relay)

@@ -15,7 +15,7 @@ from .kernels_numba import DENSITIES
 
 STRETCH = 4096
 KEPT = 64
-"""The lowest density, and the only one of protocol 1."""
+"""The lowest density, and that of a manifest without ``codec.density``."""
 DENSITY_PROTOCOL = 4
 """The protocol version that introduced the other densities."""
 NEW_DENSITY = 256

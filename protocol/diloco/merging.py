@@ -33,6 +33,9 @@ class Stated(Protocol):
 class Merging:
     """Computes the weight of each contribution to an average.
 
+    Only stored chains lack leeway, strictness or precision, or are robust without allowances and checks
+    (:class:`~atoll.protocol.rules.ruleset.Ruleset`).
+
     Args:
         weights: The rule. ``tokens`` weights by tokens and ``equal`` gives every contributor 1. ``tokens2/steps`` uses
             tokens² / steps (Decoupled DiLoCo, arXiv 2604.21428), which favours fewer and larger steps.
@@ -45,12 +48,12 @@ class Merging:
         allowance_of: Returns a member's allowance, as a multiple of the median member's work. It is granted, as by
             ``ticket issue --speed``, and not measured. It is None in a run without allowances.
         checked: Whether reducers attest their averages (:mod:`atoll.protocol.rules.attestation`).
-        is_precise: Whether inner products are summed in float64 wherever two contributions oppose each other.
         is_divided: Whether the nodes divide one batch. In a run with allowances, a weight is at most the allowance
             times the median, and without a divided batch also at most twice the median.
-        has_leeway: Whether clipping spares honest contributions that are light, have unusual steps or face a copy.
         selective: The tensors in which clipping spares what only a minority trains, or None.
+        has_leeway: Whether clipping spares honest contributions that are light, have unusual steps or face a copy.
         is_strict: Whether a granted speed counts only while the member's update agrees with the others.
+        is_precise: Whether inner products are summed in float64 wherever two contributions oppose each other.
     """
 
     weights: Weights
@@ -62,10 +65,10 @@ class Merging:
     allowance_of: Callable[[Any], int] | None = None
     checked: bool = False
     is_divided: bool = False
-    has_leeway: bool = False
     selective: Selective | None = None
-    is_strict: bool = False
-    is_precise: bool = False
+    has_leeway: bool = True
+    is_strict: bool = True
+    is_precise: bool = True
 
     def of(self, fragment: int) -> Merging:
         """Return the same rules for the chunks of ``fragment``."""
@@ -128,7 +131,7 @@ class Merging:
         """Return the multiple of the median member's steps that counts for a member, in a run with allowances.
 
         With a divided batch, a fast member takes larger steps instead of more. If it could claim more, it could make
-        the whole average several times too long, so a strict run grants it only weight.
+        the whole average several times too long, so it is granted only weight.
         """
         assert self.allowance_of is not None
         return 1 if self.is_strict and self.is_divided else self.allowance_of(member)

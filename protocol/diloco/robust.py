@@ -123,11 +123,11 @@ class Sizes:
     leeway: Doubles | float = 1.0
     """The factor, at least 1, by which each contribution may exceed the common limit (:func:`leeway_of`)."""
     is_lenient: bool = False
-    """Whether :meth:`lengths_for` and :data:`LEAST_RADIUS_OF_THREE` apply, as they do from protocol 6."""
+    """Whether :meth:`lengths_for` and :data:`LEAST_RADIUS_OF_THREE` apply, as they do with leeway."""
     floor: float = 0.0
     """The smallest limit of a norm or a distance, per unit of length. It is 0 outside the selective tensors."""
     grants: Grants | None = None
-    """What :meth:`with_speeds` may add, in a strict run in which a member uses a granted speed."""
+    """What :meth:`with_speeds` may add, if a member uses a granted speed."""
 
     @classmethod
     def of(cls, weights: Sequence[int], uncapped: Sequence[int], steps: Sequence[int], inner_steps: int) -> Sizes:
@@ -327,7 +327,7 @@ def _clip_around_centre(gram: Doubles | Products, sizes: Sizes, centre_shares: D
         return start
     scale = trim / lengths
     if isinstance(gram, np.ndarray):
-        # Scale the matrix once instead of scaling each product, so that it rounds as in earlier releases.
+        # Scale the matrix once instead of scaling each product, so that it rounds as for stored proofs.
         gram = gram * np.outer(trim, trim) / np.outer(lengths, lengths)
         scale = np.ones(len(scale))
     squares = scale * scale * gram.diagonal()

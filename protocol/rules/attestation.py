@@ -1,8 +1,8 @@
-"""What reducers attest in a run with ``round.check``, and what follows from it (docs/spec/protocol.md, Checks).
+"""What reducers attest in a run with ``round.robust``, and what follows from it (docs/spec/protocol.md, Checks).
 
 A member signs each contribution. A reducer signs each average together with the hash of the signed contributions that
 it merged, and appends this :class:`Attestation` to the averaged chunk. Anybody who has those contributions can then
-repeat the merge, and show to others that the average is false. From protocol 10, the hash also covers the coefficient
+repeat the merge, and show to others that the average is false. The hash also covers the coefficient
 that the reducer gave each contribution, so the average can be recomputed byte for byte. All of this is consensus.
 """
 

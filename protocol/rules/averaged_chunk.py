@@ -12,7 +12,7 @@ the payload as little-endian float32: for each tensor piece, one norm per contri
 With robust merging (:mod:`atoll.protocol.diloco.robust`) the version is higher by 2, and one byte per contributor
 follows the bitmap directly. It states how much of that contribution was clipped away, in 255ths.
 
-With ``round.check`` the version is higher by 4 more, and the chunk ends with its reducer's attestation
+With ``Merging.checked`` the version is higher by 4 more, and the chunk ends with its reducer's attestation
 (:mod:`.attestation`).
 """
 

@@ -1,8 +1,8 @@
 """The inner optimizers that a manifest can name, each described once.
 
-The manifest, the planner, the memory estimate and the trainer all read this table. It is in the protocol because every
-peer must know the versions, which are consensus. A builder is given by its import path, so only the trainer loads
-torch. docs/dev/architecture.md shows how to add an optimizer.
+The manifest, the planner, the memory estimate and the trainer all read this table. A new optimizer needs a new
+protocol version, so that a node without it asks for an update. A builder is given by its import path, so only the
+trainer loads torch. docs/dev/architecture.md shows how to add an optimizer.
 """
 
 from __future__ import annotations
@@ -21,8 +21,6 @@ class OptimizerSpec:
     """The value of ``inner.optimizer``."""
     title: str
     """The name in a sentence."""
-    version: int
-    """The protocol version that introduced it. Older nodes refuse a run that uses it, and ask for an upgrade."""
     rate: Literal["lr", "adamw_lr"]
     """The field of ``[inner]`` with its peak learning rate. The defaults of ``lr`` suit updates with a spectral norm of
     1, and those of ``adamw_lr`` suit updates whose elements are about 0.2."""
@@ -54,7 +52,6 @@ class OptimizerSpec:
 MUON = OptimizerSpec(
     name="muon",
     title="Muon",
-    version=1,
     rate="lr",
     momentum="momentum",
     moments=1,
@@ -66,7 +63,6 @@ MUON = OptimizerSpec(
 ADAMW = OptimizerSpec(
     name="adamw",
     title="AdamW",
-    version=1,
     rate="adamw_lr",
     momentum="beta1",
     moments=2,
@@ -82,7 +78,6 @@ INNER_OPTIMIZERS = {
         OptimizerSpec(
             name="adamw8bit",
             title="8-bit AdamW",
-            version=1,
             rate="adamw_lr",
             momentum="beta1",
             moments=2,

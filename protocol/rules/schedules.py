@@ -1,7 +1,7 @@
 """The learning-rate schedules that a manifest can name, each described once.
 
-The manifest, ``--decay``, the trainer and the planner all read this table. It is in the protocol because every peer
-must know the versions, which are consensus. docs/dev/architecture.md shows how to add a schedule.
+The manifest, ``--decay``, the trainer and the planner all read this table. A new schedule needs a new protocol
+version, so that a node without it asks for an update. docs/dev/architecture.md shows how to add a schedule.
 """
 
 from __future__ import annotations
@@ -15,8 +15,6 @@ class ScheduleSpec:
 
     name: str
     """The value of ``inner.decay``."""
-    version: int
-    """The protocol version that introduced it. Older nodes refuse a run that uses it, and ask for an upgrade."""
     curve: str
     """The ``module:name`` of a function that takes the share of the decay that has passed, and returns the share of the
     fall that remains. It goes from 1 to 0 and never rises. Its module must not import torch."""
@@ -27,9 +25,9 @@ class ScheduleSpec:
 SCHEDULES = {
     spec.name: spec
     for spec in (
-        ScheduleSpec(name="cosine", version=1, curve="atoll.node.training.schedule:cosine"),
-        ScheduleSpec(name="linear", version=1, curve="atoll.node.training.schedule:linear"),
-        ScheduleSpec(name="wsd", version=3, curve="atoll.node.training.schedule:linear", holds_peak=True),
+        ScheduleSpec(name="cosine", curve="atoll.node.training.schedule:cosine"),
+        ScheduleSpec(name="linear", curve="atoll.node.training.schedule:linear"),
+        ScheduleSpec(name="wsd", curve="atoll.node.training.schedule:linear", holds_peak=True),
     )
 }
 

@@ -296,7 +296,7 @@ class Voter:
             raise PeerMisbehaved("a body that attests another state than this peer's", self._state.roster.coordinator)
         if self._checker is not None:
             return await self._check_averages(proposal, self._checker)
-        # Without round.check, a member only compares the body with what the reducers have sent it. More of that can
+        # Without round.robust, a member only compares the body with what the reducers have sent it. More of that can
         # arrive while it fetches the missing chunks.
         await self._wait_while_conflicting(proposal)
         await self._gatherer.gather(body, proposal.votes)

@@ -19,7 +19,7 @@ class Averages:
         self.empty: set[bytes] = set()
         """The hashes of the averages without contributors."""
         self.attested_by: dict[bytes, int] = {}
-        """With ``round.check``, the reducer of each average that has arrived, by hash."""
+        """With ``round.robust``, the reducer of each average that has arrived, by hash."""
         self.proposed: list[Body] = []
         """The proposed and committed bodies. The versions that they name are kept."""
         self.arrived_at = started

@@ -85,7 +85,7 @@ def _order_leaders(roster: Roster, manifest: Manifest, maybe_slow: set[int]) -> 
 
     A hash decides within each group. Members that may be slow go to the end, even the coordinator. If nodes train
     through rounds, the reducers follow the coordinator, since it gives no partition to a member that has failed.
-    Members heed only their leader, so this must stay the order that released nodes derive.
+    Members heed only their leader, so all of them must derive the same order.
     """
     coordinator = roster.peers.index(roster.coordinator)
     preferred = {partition.reducer for partition in roster.parts if manifest.trains_through}

@@ -11,8 +11,6 @@ from atoll.protocol.base import waits
 from atoll.protocol.base.errors import Fault, PeerMisbehaved
 from atoll.protocol.rules.cost import Routes, cut, divide
 from atoll.protocol.rules.deadline import chunk_seconds, transfer_seconds
-
-MERGING_PROTOCOL = 3  # TEMPORARY
 from atoll.protocol.wire.control_messages import Reassign
 from atoll.protocol.wire.messages import Partition
 
@@ -233,8 +231,6 @@ class Reassigner:
         else:  # It goes first, because everybody knows that it is alive.
             direct.sort(key=lambda member: member != state.me)
 
-        if state.around.manifest.protocol < MERGING_PROTOCOL:  # The first release cannot use a relay.
-            return direct, []
         others = [member for member in healthy if member not in direct and member not in maybe_slow]
         relayed = [member for member in others if members[member].peer in state.around.relay.reserved]
         if relayed and maybe_slow.issuperset(direct):

@@ -1,8 +1,7 @@
 """The record of what each member's work has counted for in a commit (docs/spec/protocol.md, Counted work).
 
 The budget, the trigger of the next round, the shares of the batch, the seats and the credits all read this record. It
-is consensus in a run with ``budget.by = "tokens"`` or protocol 7, whose chain adds up the counted tokens. From protocol
-7, they are also its weight. In other runs, only local policy reads it.
+is consensus, because the chain adds up the counted tokens, and they are also its weight.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ steer the model, because its weight in the average is still limited by its allow
 REJECTED = 0.9
 """A contribution is rejected if at least this share of it is clipped away.
 
-Below this share, clipping costs no counted tokens, except that a strict run counts few for a round that is clipped
+Below this share, clipping costs no counted tokens, except that few count for a round that is clipped
 heavily enough to make its member an offender. Honest members are clipped a little too, so less than that costs nothing.
 """
 

@@ -65,7 +65,7 @@ class RoundSection(Section):
     quorum: int = Field(
         ge=1,
         le=MAX_MEMBERS,
-        description="fewest members of a round; with an allowance, and a quorum of 3 or "
+        description="fewest members of a round; with robust, and a quorum of 3 or "
         "more or at least 4 planned nodes, it is also the fewest votes and full contributions",
     )
     max_group: int = Field(
@@ -174,7 +174,7 @@ class RoundSection(Section):
         It is ``quorum`` if the run has allowances and either ``quorum >= 3`` or ``nodes >= 4``, and otherwise 1. The
         members of a smaller run cannot outvote a liar, so ``contributors > 1`` also turns on the objections to rosters.
         """
-        if self.is_guarded and (self.quorum > 2 or self.nodes > 3):
+        if self.robust and self.allowance > 0 and (self.quorum > 2 or self.nodes > 3):
             return self.quorum
         return 1
 

@@ -171,7 +171,7 @@ def test_a_replay_that_departs_from_the_commits_is_refused(served, monkeypatch):
 @pytest.mark.parametrize(
     ("key", "value"),
     [
-        ("protocol", 13),
+        ("protocol", 14),
         ("codec.name", "sparse"),
         ("outer.optimizer", "sgd"),
         ("round.average", "radial"),
