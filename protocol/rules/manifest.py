@@ -19,10 +19,10 @@ from functools import cached_property
 from types import MappingProxyType
 from typing import Any, ClassVar, Self
 
+import rfc8785
 from blake3 import blake3
 from pydantic import PrivateAttr, ValidationError, model_validator
 
-from atoll.protocol.base.canonical_json import canonical_json
 from atoll.protocol.base.errors import ManifestError, SignatureError, VersionError
 from atoll.protocol.base.validation_errors import explain
 from atoll.protocol.diloco.round_schedule import Schedule
@@ -85,7 +85,7 @@ class Manifest(Settings):
                 self._stage(index)  # Building a stage validates it.
         if self.signature and not self.owner:
             raise ValueError("there is a signature, but no owner; sign it again")
-        size = len(canonical_json(self._signed_part()))
+        size = len(rfc8785.dumps(self._signed_part()))
         if size > MAX_MANIFEST:
             raise ValueError(f"expected at most {MAX_MANIFEST} bytes, found {size}")
         return self
@@ -269,7 +269,7 @@ class Manifest(Settings):
 
     def canonical(self) -> bytes:
         """Return the canonical form: RFC 8785 JSON of :meth:`written` without the signature."""
-        return canonical_json(self._signed_part())
+        return rfc8785.dumps(self._signed_part())
 
     @cached_property
     def run_id(self) -> bytes:

@@ -6,7 +6,8 @@ import typer
 
 from atoll.protocol.base.units import as_count
 
-LARGEST = 2**53
+LARGEST = 2**53 - 1
+"""The largest integer that a manifest can hold."""
 
 
 def parse_count(text: str | int) -> int:

@@ -350,9 +350,9 @@ class RoundSection(Section):
             problems.append(
                 f"weight_cap = {self.weight_cap} is below inner_steps = {self.inner_steps}; a step has 1 token or more"
             )
-        if self.weights == "tokens2/steps" and self.weight_cap**2 > MAX_SAFE_INTEGER * self.inner_steps:
+        if self.weights == "tokens2/steps" and self.weight_cap**2 > 2**53 * self.inner_steps:
             problems.append(
                 f'weight_cap = {self.weight_cap} with weights = "tokens2/steps" lets a contribution weigh more than '
-                f"2^53; the maximum is {math.isqrt(MAX_SAFE_INTEGER * self.inner_steps)}"
+                f"2^53; the maximum is {math.isqrt(2**53 * self.inner_steps)}"
             )
         return problems

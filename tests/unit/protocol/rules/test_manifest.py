@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import rfc8785
 from blake3 import blake3
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from atoll.protocol.base.canonical_json import canonical_json, number
 from atoll.protocol.base.errors import ManifestError, SignatureError, VersionError
 from atoll.protocol.base.validation_errors import explain
 from atoll.protocol.rules.manifest import Manifest
@@ -59,7 +59,7 @@ def problem(**changes: Any) -> str:
 
 scalars = st.one_of(
     st.booleans(),
-    st.integers(-(2**53), 2**53),
+    st.integers(1 - 2**53, 2**53 - 1),
     st.floats(allow_nan=False, allow_infinity=False),
     st.text(st.characters(exclude_categories=["Cs"]), max_size=20),
 )
@@ -102,7 +102,7 @@ def test_toml_round_trip_keeps_everything(manifest: Manifest) -> None:
     assert again.to_toml() == manifest.to_toml()
     # any JSON reader reads the canonical form, and its values validate to the same manifest
     assert Manifest.from_dict(tomllib.loads(manifest.to_toml())).canonical() == manifest.canonical()
-    assert canonical_json(json.loads(manifest.canonical(), parse_int=float)) == manifest.canonical()
+    assert rfc8785.dumps(json.loads(manifest.canonical(), parse_int=float)) == manifest.canonical()
 
 
 SIGNED = make(inner={"lr": 0.02, "warmup": 1e-7, "x": 12}).sign(OWNER)
@@ -129,52 +129,9 @@ def test_a_flipped_byte_of_signed_text_is_noticed(at: int, byte: int) -> None:
 
 
 @pytest.mark.slow
-@given(st.floats(allow_nan=False, allow_infinity=False))
-def test_numbers_read_back(value: float) -> None:
-    assert float(number(value)) == value
-    assert number(float(number(value))) == number(value)
-
-
-@pytest.mark.parametrize(
-    ("bits", "text"),
-    [  # RFC 8785, appendix B
-        ("0000000000000000", "0"),
-        ("8000000000000000", "0"),
-        ("0000000000000001", "5e-324"),
-        ("8000000000000001", "-5e-324"),
-        ("7fefffffffffffff", "1.7976931348623157e+308"),
-        ("4340000000000000", "9007199254740992"),
-        ("4430000000000000", "295147905179352830000"),
-        ("44b52d02c7e14af5", "9.999999999999997e+22"),
-        ("44b52d02c7e14af6", "1e+23"),
-        ("44b52d02c7e14af7", "1.0000000000000001e+23"),
-        ("444b1ae4d6e2ef4e", "999999999999999700000"),
-        ("444b1ae4d6e2ef4f", "999999999999999900000"),
-        ("444b1ae4d6e2ef50", "1e+21"),
-        ("3eb0c6f7a0b5ed8c", "9.999999999999997e-7"),
-        ("3eb0c6f7a0b5ed8d", "0.000001"),
-        ("41b3de4355555553", "333333333.3333332"),
-        ("becbf647612f3696", "-0.0000033333333333333333"),
-        ("43143ff3c1cb0959", "1424953923781206.2"),
-    ],
-)
-def test_numbers_of_rfc8785(bits: str, text: str) -> None:
-    import struct
-
-    assert number(struct.unpack(">d", bytes.fromhex(bits))[0]) == text
-
-
-def test_strings_of_rfc8785() -> None:
-    value = {"literals": [True, False], "string": '€$\x0f\nA\'B"\\\\"/', "numbers": [333333333.33333329, 1e30, 4.50]}
-    assert canonical_json(value).decode() == (
-        '{"literals":[true,false],"numbers":[333333333.3333333,1e+30,4.5],"string":"€$\\u000f\\nA\'B\\"\\\\\\\\\\"/"}'
-    )
-
-
-@pytest.mark.parametrize("value", [math.nan, math.inf, 2**53 + 1, None, {"é": 1}, {1: 2}, b"x"])
-def test_what_has_no_canonical_form(value: Any) -> None:
-    with pytest.raises(ValueError, match="no canonical form"):
-        canonical_json(value)
+def test_numbers_are_written_as_in_ecmascript() -> None:
+    manifest = make(inner={"a": 1e-5, "b": 1e-7, "c": 1e21, "d": 2.0**53, "e": 2**53 - 1})
+    assert b'{"a":0.00001,"b":1e-7,"c":1e+21,"d":9007199254740992,"e":9007199254740991}' in manifest.canonical()
 
 
 def test_one_and_one_point_zero_are_one_run() -> None:
@@ -363,7 +320,7 @@ def test_an_instance_cannot_change() -> None:
         ({"codec": {"name": None}}, "codec.name: missing; expected 'float32' or 'float16' or 'int8'"),
         ({"inner": {"betas": [0.9, 0.95]}}, "inner: betas: expected a string, a number or a boolean, found an array"),
         ({"inner": {"lr": math.inf}}, "inner: lr: expected a finite number"),
-        ({"inner": {"n": 2**53 + 1}}, "±2^53"),
+        ({"inner": {"n": 2**53}}, "±(2^53 - 1)"),
         ({"inner": {"a b": 1}}, "inner: key 'a b' (a string)"),
         ({"inner": {"é": 1}}, "inner: key 'é' (a string): expected ASCII"),
         ({"inner": {"x" * 65: 1}}, "expected 1 to 64"),
