@@ -22,7 +22,7 @@ import os
 import platform
 import unicodedata
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -31,12 +31,12 @@ from numpy.typing import NDArray
 
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
-from atoll.protocol.sync.file_list import locate_text, parse_text_list, portable_name
+from atoll.protocol.sync.file_list import locate_text, parse_text_list
 
 from . import stdlib, text
 from .cache import ShardCache
-from .holdout import File, held_out_shares, spare, split
-from .losses import TOO_SMALL, large_losses, loss_warnings
+from .holdout import File, spare, split
+from .losses import TOO_SMALL
 from .pinning import pin_sharded, read_pinned
 from .secret_files import why_secret
 from .selection import is_clutter
@@ -59,8 +59,6 @@ class Corpus:
     """The names of the validation files. It is empty if a share of the text was held out instead."""
     warnings: tuple[str, ...] = ()
     """What the user should know about the split."""
-    lost: dict[str, float] = field(default_factory=dict)
-    """The share that is held out of each file that loses much, by its name."""
     trains_all: bool = False
     """Whether the validation bytes are trained too."""
 
@@ -85,7 +83,7 @@ def pin(config: DataConfig) -> DataConfig:
 
 def with_too_small(config: DataConfig, context: int) -> DataConfig:
     """Return a ``text`` source with ``too_small`` if it can spare no validation data, and any other as it is."""
-    if config.source == "text" and config.spares_files:
+    if config.source == "text":
         with contextlib.suppress(DataError):  # The check of the manifest says that no sequence fits.
             if _split(_read(config), config, context).trains_all:
                 return config.model_copy(update={"too_small": True})
@@ -115,13 +113,14 @@ def size(config: DataConfig, *, exact: bool = False) -> int:
     return text.size(Path(config.path), exact) if config.source == "text" and config.path is not None else 0
 
 
-def load(config: DataConfig, context: int, cache: Path | None = None) -> Corpus:
+def load(config: DataConfig, context: int, cache: Path | None = None, *, is_bytes: bool = True) -> Corpus:
     """Read a ``stdlib`` or ``text`` source into memory.
 
     Args:
         config: The data.
         context: The number of predicted bytes in a sequence.
         cache: A node's data cache. It may hold the pinned file list, and the files if ``config`` has no path.
+        is_bytes: Whether the run's model reads bytes.
 
     Raises:
         DataError: The data is missing or differs from the pinned data, or either split is shorter than a sequence.
@@ -129,14 +128,14 @@ def load(config: DataConfig, context: int, cache: Path | None = None) -> Corpus:
     if config.is_sharded:
         raise DataError(f'data with source = "{config.source}" is read shard by shard; use open_samples() for it')
     files = _pinned_files(config, ShardCache(cache) if cache is not None else None)
-    corpus = _split(files, config, context)
+    corpus = _split(files, config, context, is_bytes=is_bytes)
     for name, part in (("training", corpus.train), ("validation", corpus.validation)):
         if len(part) < context + 1:
             raise DataError(
                 f"the {name} text has {len(part)} bytes, fewer than one sequence of {context + 1}; "
                 "give more text or a smaller [model] context"
             )
-    if config.spares_files:
+    if config.source == "text":
         # The windows of an epoch miss both ends of the text. It continues with its start, so that they cover it all.
         length = (-(-len(corpus.train) // context) + 1) * context
         return replace(corpus, train=np.resize(corpus.train, length))
@@ -146,10 +145,8 @@ def load(config: DataConfig, context: int, cache: Path | None = None) -> Corpus:
 def survey_text(config: DataConfig, context: int) -> Survey:
     """Describe the files of a ``text`` source as :func:`load` splits them. Its warnings are left to the corpus."""
     survey = survey_local(DataConfig(source="files", path=config.path), None)
-    survey.warnings[:0] = survey.selection.warnings
-    corpus = _split(_read(config), config, context)
-    survey.selection.lost = {portable_name(name): share for name, share in corpus.lost.items()}
-    survey.trains_all = corpus.trains_all
+    survey.warnings = list(survey.selection.warnings)
+    survey.trains_all = _split(_read(config), config, context).trains_all
     return survey
 
 
@@ -195,20 +192,17 @@ def _variants(files: list[File]) -> Iterator[list[File]]:
                     yield [File(name, file.data) for name, file in zip(names, kept, strict=True)]
 
 
-def _split(files: list[File], config: DataConfig, context: int) -> Corpus:
+def _split(files: list[File], config: DataConfig, context: int, *, is_bytes: bool = True) -> Corpus:
     names: tuple[str, ...] = ()
-    lost: dict[str, float] = {}
     trains_all = False
-    if config.spares_files:
-        train, validation, trains_all = spare(files, context + 1)
+    if config.source == "stdlib":  # It has so many files that whole ones are held out.
+        train, validation, names = split(files, is_spread=not is_bytes)
     else:
-        train, validation, names = split(files, is_spread=config.is_spread)
-        shares = held_out_shares(files, names, is_spread=config.is_spread) if config.source == "text" else {}
-        lost = large_losses(shares)
+        train, validation, trains_all = spare(files, context + 1)
     if not len(train) or not len(validation):
         raise DataError(f"the {config.source} data has too little text: {sum(len(f.data) for f in files)} bytes")
-    warnings = [TOO_SMALL] if trains_all else loss_warnings(lost)
-    return Corpus(train, validation, config.files or list_hash(files), names, tuple(warnings), lost, trains_all)
+    warnings = (TOO_SMALL,) if trains_all else ()
+    return Corpus(train, validation, config.files or list_hash(files), names, warnings, trains_all)
 
 
 def _mismatch(config: DataConfig, found: str, count: int) -> str:

@@ -24,8 +24,8 @@ RESERVE = 100_000_000
 """Bytes of the disk that are left free for the rest of the state folder."""
 _WHOLE_NAME = r"[0-9a-f]{40}|[0-9a-f]{64}|\d+\.(?:chunks|jsonl)|\d+-\d+\.tokens"
 _SHARD_NAME = re.compile(rf"({_WHOLE_NAME})(?:\.part)?|\.({_WHOLE_NAME})\.\d+\.tmp")
-"""The name of a file of the cache, which may be half downloaded or half written. Releases up to 0.9.0 unpacked a shard
-into ``N.jsonl``."""
+"""The name of a file of the cache, which may be half downloaded or half written. A state folder of 0.9.0 or before
+has unpacked shards as ``N.jsonl``."""
 
 
 def is_shard_name(name: str) -> bool:
@@ -77,13 +77,12 @@ class ShardCache:
             return [Path(os.fsdecode(path)) for path in self.paths.read_bytes().split(b"\0")]
 
     def set_index(self, content: bytes, recipe: bytes | None = None) -> None:
-        """Store the index, and discard the shards of a different index or, if it is given, of a different recipe."""
+        """Store the index, and discard the shards of a different index, or what a different recipe has made of them."""
         if not self.index.exists() or self.index.read_bytes() != content:
             self.clear()
             write_atomically(self.index, [content])
-        if recipe is not None and (known := self.recipe.read_bytes() if self.recipe.exists() else None) != recipe:
-            if known is not None:  # An older release has left no recipe, and could not change it.
-                self._discard_shards()
+        if recipe is not None and (not self.recipe.exists() or self.recipe.read_bytes() != recipe):
+            self._discard_results()
             write_atomically(self.recipe, [recipe])
         with disk_errors(self.shards):
             make_private_folder(self.shards)
@@ -102,6 +101,13 @@ class ShardCache:
         """
         names = filter(None, map(_SHARD_NAME.fullmatch, os.listdir(self.shards)))
         return {self.shards / name[0]: self.shards / (name[1] or name[2]) for name in names}
+
+    def _discard_results(self) -> None:
+        """Delete the unpacked shards and the token files. Downloads are named by their hashes, so they stay valid."""
+        with disk_errors(self.shards):
+            for path, whole in self._shard_files().items() if self.shards.is_dir() else ():
+                if whole.suffix:
+                    path.unlink(missing_ok=True)
 
     def _discard_shards(self) -> None:
         with contextlib.suppress(OSError):

@@ -20,7 +20,7 @@ from atoll.protocol.sync.file_list import (
 )
 
 from .cache import disk_errors
-from .conversion.output import FORMER, SECOND, THIRD, VERSION, Unreadable
+from .conversion.output import Unreadable
 from .conversion.store import WORKBOOK, convert, kind_of
 from .unused_columns import with_only
 
@@ -71,26 +71,26 @@ def locate_copy(
 
 
 def _keep_results(original: Path, wanted: Sequence[ListedFile]) -> None:
-    for version in (VERSION, THIRD, SECOND, FORMER):
-        kind = kind_of(original, version) if original.exists() else None
-        if kind is None:
-            return
-        with contextlib.suppress(Unreadable):  # The search then names the file that is missing.
-            for path in convert(original, kind, version).parts.values() if wanted else ():
-                wanted = [file for file in wanted if not _keep_if_pinned(path, file, is_sheet=kind is WORKBOOK)]
+    kind = kind_of(original) if original.exists() else None
+    if kind is None:
+        return
+    with contextlib.suppress(Unreadable):  # The search then names the file that is missing.
+        for path in convert(original, kind).parts.values():
+            wanted = [file for file in wanted if not _keep_if_pinned(path, file, is_sheet=kind is WORKBOOK)]
 
 
 def _keep_if_pinned(path: Path, file: ListedFile, *, is_sheet: bool) -> bool:
-    if is_sheet and file.column and not _has_content(path, file):
+    if is_sheet and file.column and not has_content(path, file):
         with contextlib.suppress(DataError):  # It may be another sheet.
             path = with_only(path, file.column).path
-    is_pinned = _has_content(path, file)
+    is_pinned = has_content(path, file)
     if is_pinned:
         keep(file, path)
     return is_pinned
 
 
-def _has_content(path: Path, file: ListedFile) -> bool:
+def has_content(path: Path, file: ListedFile) -> bool:
+    """Return whether the file at ``path`` is the pinned one."""
     if path.stat().st_size != file.size:
         return False
     return all(hash_range(path, hashlib.sha256(), at, piece.size) == piece.digest for at, piece in file.ranges())

@@ -5,8 +5,7 @@ from __future__ import annotations
 import contextlib
 import shutil
 import tempfile
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from operator import attrgetter
 from pathlib import Path
 
@@ -19,17 +18,17 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.sync.file_list import OnProgress
 
 from .cache import ShardCache, disk_errors
-from .formats.copies import digest_at, row_digest
-from .formats.documents import Chunk, Reader, format_of
+from .formats.copies import digest_at
+from .formats.documents import Reader, format_of
 from .formats.overlap import Overlap
 from .formats.report import Report
 from .formats.streams import Source
 from .index import Index, Member, Shard
-from .losses import NO_SCORED_EXAMPLE, TOO_SMALL, large_losses, loss_warnings, overlap
+from .losses import NO_SCORED_EXAMPLE, TOO_SMALL
 from .row_cache import RememberingEncoder, RememberingReader
-from .schedule import HELD_OUT_SHARE, VALIDATION_PARTS, Part, Schedule
-from .sequences import Tally, token_file
-from .shards import ShardTokenizer, split_text
+from .schedule import HELD_OUT_SHARE, Part, Schedule
+from .sequences import Tally
+from .shards import ShardTokenizer
 from .sparing import Sparing
 from .survey import Survey
 from .tokens.packing import Encoded, Encoder
@@ -38,6 +37,8 @@ from .tokens.tokenizer import ByteTokenizer, Tokenizer
 COUNTED_HUB_BYTES = 1 << 28
 """Up to this size, examples on the Hub are downloaded and counted. Of a larger data set, a sample is counted."""
 SAMPLED_PARTS = 8
+PARTS_PER_BOUND = 4
+"""Of unread data, each validation part holds out about the share that it would if there were at most so many."""
 ANY_CONTEXT = 1 << 20
 """Stands for an unknown context, in which no example is too long."""
 MARGIN = 1.04
@@ -50,57 +51,6 @@ class ShardCounter(ShardTokenizer):
     def source_of(self, member: Member) -> Source:
         """Return how to read a piece, which is downloaded if it is on the Hub."""
         return self._source(member)
-
-    def large_losses(self) -> dict[str, float]:
-        """Return the share that an older run holds out of each local file that loses much, by its name."""
-        shares: dict[str, float] = {}
-        for schedule in self.schedule.sources:
-            for part in [] if schedule.has_validation_files else schedule.validation:
-                shard = self._index.shards[part.shard]
-                is_local = not self._is_on_hub(self._members[part.shard][0])
-                if is_local and shard.pieces > 1 and shard.parts == 1:
-                    with contextlib.suppress(DataError):  # The steps that need these tokens report the fault.
-                        found = self._held_out_shares(schedule, part)
-                        shares |= {self._index.files[number].name: share for number, share in found.items()}
-        return large_losses(shares)
-
-    def _held_out_shares(self, schedule: Schedule, part: Part) -> dict[int, float]:
-        """Return the share that an older run holds out of each whole file in a validation part, by its number."""
-        files: list[int] = []  # The file of each chunk.
-        chunks: list[Chunk] = []
-        for member in self._members[part.shard]:
-            content = list(self._read_member(part.shard, member, self._reader(part.shard)))
-            files += [member.number] * len(content)
-            chunks += content
-        named = set(self._index.held_out)
-        sizes = [chunk.size for chunk in chunks]
-        lost = [chunk.size * (row_digest(chunk) in named) for chunk in chunks]
-        if not any(lost):
-            sizes, lost = self._lost_tokens(schedule, part, chunks)
-        elif self._config.hold_out is False:
-            return {}
-        totals: Counter[int] = Counter()
-        losses: Counter[int] = Counter()
-        for file, size, loss in zip(files, sizes, lost, strict=True):
-            totals[file] += size
-            losses[file] += min(loss, size)
-        whole = {member.number for member in self._members[part.shard] if len(member.file.pieces) == 1}
-        return {file: losses[file] / totals[file] for file in +losses if file in whole}
-
-    def _lost_tokens(self, schedule: Schedule, part: Part, chunks: list[Chunk]) -> tuple[list[int], list[int]]:
-        """Return the tokens of each chunk, and those that a node holds out where the index names no row."""
-        held_out: list[range] = []
-        layout = self._layout(part, 0)._replace(on_held_out=held_out.append)
-        encoded = list(self.encoder.encode(chunks))
-        kept = [layout.fit(tokens) if is_example else tokens for tokens, is_example in encoded]
-        sizes = [0 if tokens is None else len(tokens) for tokens in kept]
-        tally = Tally()
-        list(token_file(encoded, layout, tally))
-        if not tally.has_examples:
-            held_out = split_text(schedule, part, sum(sizes)).held_out
-        elif layout.trains_all:
-            held_out = []
-        return sizes, overlap(sizes, held_out)
 
     def _reader(self, shard: int) -> Reader:
         if self._is_on_hub(self._members[shard][0]):
@@ -116,7 +66,6 @@ def hold_out_rows(survey: Survey, config: DataConfig, tokenizer: Tokenizer | Non
     Raises:
         NetworkError: A file on the Hub cannot be downloaded.
     """
-    digests: set[str] = set()
     below: dict[int, str] = {}
     encoding = tokenizer or ByteTokenizer()
     with open_counter(survey, config, encoding, context or ANY_CONTEXT) as (shards, _):
@@ -126,28 +75,20 @@ def hold_out_rows(survey: Survey, config: DataConfig, tokenizer: Tokenizer | Non
             if schedule.has_validation_files:
                 continue
             parts = [part for part in schedule.validation if is_read(_source_of(survey, part), encoding)]
-            if config.spares_files and _has_few_texts(survey, schedule):
+            if _has_few_texts(survey, schedule):
                 parts = schedule.validation
             for part in (part for part in schedule.validation if part not in parts):
                 shard = survey.index.shards[part.shard]
                 # About the quota of this part's rows lies below the bound.
                 # With many parts, the quota is less than a usual row, and most parts would have none.
-                tokens = schedule.quota * max(len(schedule.validation) // VALIDATION_PARTS, 1)
+                tokens = schedule.quota * max(len(schedule.validation) // PARTS_PER_BOUND, 1)
                 below[number] = digest_at(min(tokens * shard.parts / shard.tokens, 1 / HELD_OUT_SHARE))
-            if config.spares_files:
-                sparing.add(number, schedule, parts)
-            else:
-                for part in parts:
-                    digests.update(shards.choose_held_out(part, digests, tokens_of))
-        if config.spares_files:
-            index = sparing.index(trains_all=config.hold_out is False)
-            _record_choice(survey, config, sparing, index)
-        else:
-            index = msgspec.structs.replace(survey.index, held_out=sorted(digests))
+            sparing.add(number, schedule, parts)
+        index = sparing.index(trains_all=config.hold_out is False)
+        _record_choice(survey, config, sparing, index)
     survey.index = msgspec.structs.replace(index, held_out_below=below)
     is_too_small = len(index.too_small) == max(len(index.sources), 1)
-    has_only_named = config.spares_files or survey.example_shards == list(range(len(index.shards)))
-    survey.trains_all = is_too_small or (config.hold_out is False and has_only_named)
+    survey.trains_all = is_too_small or config.hold_out is False
 
 
 def _record_choice(survey: Survey, config: DataConfig, sparing: Sparing, index: Index) -> None:
@@ -172,13 +113,6 @@ def _has_few_texts(survey: Survey, schedule: Schedule) -> bool:
     pieces = [member for shard in {part.shard for part in schedule.validation} for member in members[shard]]
     has_texts = any(format_of(member.file.name) == "text" for member in pieces)
     return has_texts and sum(member.piece.size for member in pieces) <= COUNTED_HUB_BYTES
-
-
-def find_losses(survey: Survey, config: DataConfig, tokenizer: Tokenizer | None, context: int | None) -> None:
-    """Record the local files of which a run below ``data.sampling = 3`` holds out much, and warn of them."""
-    with open_counter(survey, config, tokenizer or ByteTokenizer(), context or ANY_CONTEXT) as (shards, _):
-        survey.selection.lost = shards.large_losses()
-    survey.warnings += loss_warnings(survey.selection.lost)
 
 
 def is_read(source: Survey, tokenizer: Tokenizer) -> bool:
@@ -300,8 +234,8 @@ def _estimate(survey: Survey, config: DataConfig, tokenizer: Tokenizer, context:
 
 
 def _recorded(trained: int, config: DataConfig) -> int | None:
-    """Return the value for ``Shard.trained``. It is None in older runs, whose index must keep its hash."""
-    return trained if config.weights and config.has_third_reader else None
+    """Return the value for ``Shard.trained``. Only the index of a mixture has it."""
+    return trained if config.weights else None
 
 
 def first_documents(
@@ -315,24 +249,17 @@ def first_documents(
         return shards.first(count, shard)
 
 
+@contextlib.contextmanager
 def open_counter(
     survey: Survey, config: DataConfig, tokenizer: Tokenizer, context: int
-) -> contextlib.AbstractContextManager[tuple[ShardCounter, ShardCache]]:
-    """Return :func:`open_index_counter` for the index and the files of a survey."""
+) -> Iterator[tuple[ShardCounter, ShardCache]]:
+    """Yield what tokenises the shards of a survey, and its temporary cache."""
     paths = [file.path for file in survey.selection.files if file.path is not None]
     config = config.model_copy(update={"revision": survey.revision})
-    return open_index_counter(survey.index, paths, config, tokenizer, context)
-
-
-@contextlib.contextmanager
-def open_index_counter(
-    index: Index, paths: Sequence[Path], config: DataConfig, tokenizer: Tokenizer, context: int
-) -> Iterator[tuple[ShardCounter, ShardCache]]:
-    """Yield what tokenises the shards of an index whose local files are at ``paths``, and its temporary cache."""
     with tempfile.TemporaryDirectory(prefix="atoll-data-") as folder:
         cache = ShardCache(Path(folder))
         with disk_errors(cache.shards):
             cache.shards.mkdir()
-        counter = ShardCounter(config, index, paths, cache, tokenizer, context)
+        counter = ShardCounter(config, survey.index, paths, cache, tokenizer, context)
         counter.encoder = RememberingEncoder(tokenizer, config, counter.row_report, processes=pool_threads())
         yield counter, cache

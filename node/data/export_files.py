@@ -53,15 +53,6 @@ _VENDORS_FILE = re.compile(
 )
 """Paths within an export that are known to be the vendor's."""
 
-_ACCOUNT_FILES = ("user.json", "users.json", "chat.html")
-_BESIDE_ACCOUNT = re.compile(r"[^/]*\.json|chat\.html|projects/[^/]*\.json")
-_BESIDE_ACCOUNT_FIRST = re.compile(rf"{_BESIDE_ACCOUNT.pattern}|(file[-_]|user-|dalle-generations/).*")
-_BESIDE_CONVERSATIONS = re.compile(
-    rf"(textdocs/|file[-_]{_ID}|user-{_ID}|dalle-generations/|{_UUID}/|projects/{_UUID}).*"
-    r"|(message_feedback|model_comparisons|shared_conversations|group_chats|shopping|sora|projects|memories)\.json"
-)
-"""All that 0.8.0 and 0.9.0 have left out. The files of their runs depend on these patterns."""
-
 
 def rest_of_exports(files: Sequence[Candidate], conversations: Collection[Path]) -> dict[str, Path]:
     """Return the folder of the export for each local file that must be left out, by the file's name.
@@ -116,23 +107,6 @@ def path_ends(name: str) -> list[str]:
     """Return a/b/c, b/c and c for a/b/c."""
     parts = name.split("/")
     return ["/".join(parts[start:]) for start in range(len(parts))]
-
-
-def rest_as_released(files: Sequence[Candidate], conversations: Collection[Path], *, is_first: bool) -> set[str]:
-    """Return the names of the files that 0.9.0 has left out of exports, or with ``is_first`` that 0.8.0 has."""
-    rules = []
-    for folder in {path.parent for path in conversations}:
-        if any((folder / name).exists() for name in _ACCOUNT_FILES):
-            rules.append((folder, _BESIDE_ACCOUNT_FIRST if is_first else _BESIDE_ACCOUNT))
-        if not is_first:
-            rules.append((folder, _BESIDE_CONVERSATIONS))
-    return {
-        file.name
-        for file in files
-        if file.path and not file.is_named and file.path not in conversations
-        for folder, pattern in rules
-        if file.path.is_relative_to(folder) and pattern.fullmatch(file.path.relative_to(folder).as_posix())
-    }
 
 
 def _export_folders(folders: set[Path], with_conversations: set[Path]) -> tuple[set[Path], set[Path]]:

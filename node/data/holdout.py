@@ -1,10 +1,10 @@
 """Splits in-memory files into training and validation bytes, using only their names and sizes.
 
-With ``data.sampling = 3``, :func:`spare` takes excerpts, and no file loses more than a tenth.
+Of a ``text`` source, :func:`spare` takes excerpts, and no file loses more than a tenth.
 
-In :func:`split`, files of ``SMALLEST`` to ``LARGEST`` bytes are ordered by the BLAKE3 of their names, and the first
-``HELD_OUT`` of them become the validation set. These bounds give a set with many files that is cheap to score: about
-160 kB and a few CPU seconds for the standard library.
+Of the standard library, :func:`split` orders the files of ``SMALLEST`` to ``LARGEST`` bytes by the BLAKE3 of their
+names, and the first ``HELD_OUT`` of them become the validation set. These bounds give a set with many files that is
+cheap to score: about 160 kB and a few CPU seconds.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from .losses import overlap
 from .mixing.excerpts import USABLE, between_words, choose_excerpts
 from .mixing.validation import PLACES, Split
 
@@ -59,16 +58,6 @@ def _sides(length: int, *, is_spread: bool) -> Split:
     if not is_spread or not cut:
         return Split([range(cut)], [range(cut, length)])
     return Split.evenly(length, length - cut)
-
-
-def held_out_shares(files: list[File], names: tuple[str, ...], *, is_spread: bool) -> dict[str, float]:
-    """Return the share that :func:`split` holds out of each file, given the names that it has returned."""
-    if names:
-        return dict.fromkeys(names, 1.0)
-    files = sorted(files, key=lambda f: f.name)
-    sizes = [len(file.data) + 1 for file in files]
-    lost = overlap(sizes, _sides(sum(sizes), is_spread=is_spread).held_out)
-    return {file.name: loss / size for file, size, loss in zip(files, sizes, lost, strict=True)}
 
 
 def spare(files: list[File], least: int) -> tuple[NDArray[np.uint8], NDArray[np.uint8], bool]:

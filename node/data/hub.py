@@ -57,7 +57,7 @@ def repository_of(config: DataConfig) -> Location:
     """Return the first location of ``config``, after checking that all are in the same repository and revision."""
     first, *others = map(Location.parse, (split_paths(config.path) or [""]) + split_paths(config.val_path))
     if any(other[:2] != first[:2] for other in others):
-        raise DataError("several Hub data sets need protocol 5; download the others and use local files")
+        raise DataError("the paths specify several Hub data sets where only one can be read; give each its own --data")
     return first
 
 

@@ -46,7 +46,7 @@ class Shard(msgspec.Struct, frozen=True, omit_defaults=True):
     source: int = 0
     """The position of its source in ``Index.sources``."""
     trained: Annotated[int, msgspec.Meta(ge=0, le=1 << 40)] | None = None
-    """In a mixture with ``reader = 3``, the trained tokens of a shard with examples. It is only used in messages."""
+    """In a mixture, the trained tokens of a shard with examples. It is only used in messages."""
 
 
 class Member(NamedTuple):

@@ -20,7 +20,7 @@ SPLITS: dict[str, Split] = {
     "dev": "validation", "eval": "validation", "test": "test", "testing": "test",
 }  # fmt: skip
 MORE_SPLITS: dict[str, Split] = SPLITS | {"evaluation": "validation", "holdout": "test", "heldout": "test"}
-"""The words of ``data.reader = 2``, which also finds them in names such as testset and TestData."""
+"""The words that are also found in names such as testset and TestData."""
 NEARLY_ALL = 0.9
 """Files that are named for training and for another split make a data set if they are this share of the files."""
 LARGE_PART = 0.25

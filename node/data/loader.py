@@ -5,7 +5,6 @@ from __future__ import annotations
 import shutil
 import tempfile
 import weakref
-from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
@@ -23,7 +22,6 @@ from .pinning import open_index, recipe_of
 from .rehearsal import Rehearsal
 from .samples import ArraySamples, Samples, bos_of
 from .shards import ShardSamples, ShardTokenizer, schedule_of
-from .tokens.packing import Encoder
 from .tokens.tokenizer import Tokenizer, load_tokenizer
 
 
@@ -52,15 +50,15 @@ def open_samples(data: DataConfig, model: ModelSpec, cache: Path | None = None, 
     if data.is_sharded:
         return _open_shards(data, model, cache, is_fed)
     context, seed = model.config.context, model.config.seed
-    corpus, folder = load(data, context, cache), model.tokenizer_folder()
+    folder = model.tokenizer_folder()
+    corpus = load(data, context, cache, is_bytes=folder is None)
     if folder is None:
         return ArraySamples(corpus.train, corpus.validation, context, seed)
     tokenizer = load_tokenizer(folder)
-    start = Encoder(tokenizer, data).start
-    train, held_out = (_tokenized(text, tokenizer, start) for text in (corpus.train, corpus.validation))
+    train, held_out = (_tokenized(text, tokenizer) for text in (corpus.train, corpus.validation))
     if len(train) <= context:
         raise DataError(f"the training text has {len(train)} tokens, fewer than one sequence of {context + 1}")
-    return ArraySamples(train, held_out, context, seed, bos_of(data, tokenizer))
+    return ArraySamples(train, held_out, context, seed, bos_of(tokenizer))
 
 
 def _open_shards(data: DataConfig, model: ModelSpec, folder: Path | None, is_fed: bool) -> ShardSamples:
@@ -80,7 +78,8 @@ def _open_shards(data: DataConfig, model: ModelSpec, folder: Path | None, is_fed
     return ShardSamples(schedule_of(data, index, model.config), cache, shards.prepare, rehearsal)
 
 
-def _tokenized(text: NDArray[np.uint8], tokenizer: Tokenizer, start: Sequence[int]) -> NDArray[np.int32]:
+def _tokenized(text: NDArray[np.uint8], tokenizer: Tokenizer) -> NDArray[np.int32]:
     documents = (document.decode("utf-8", "replace") for document in text.tobytes().split(b"\0") if document)
+    start = tokenizer.start
     end = tokenizer.end_of_text
     return np.concatenate([np.array([*start, *tokenizer.encode(document), end], np.int32) for document in documents])

@@ -13,7 +13,6 @@ from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.units import several
 
-from .conversion.store import kind_of, version_for
 from .formats.documents import format_of
 from .formats.streams import Source, compression_of, detect_encoding, head_of, stamp_of
 from .mail_files import is_raw_mail
@@ -36,10 +35,10 @@ _DIGIT = re.compile("[0-9]")
 
 def markup_warnings(files: Sequence[Source], config: DataConfig) -> list[str]:
     """Return the warnings on local files that are trained with their markup or their mail headers."""
-    return _raw_mail_warnings(files, config) + _tag_warnings(files, config)
+    return _raw_mail_warnings(files) + _tag_warnings(files, config)
 
 
-def _raw_mail_warnings(files: Sequence[Source], config: DataConfig) -> list[str]:
+def _raw_mail_warnings(files: Sequence[Source]) -> list[str]:
     texts = [file for file in files if format_of(file.name) == "text"]
     found = []
     for name, path, *_ in heapq.nlargest(_MAX_FILES, texts, key=lambda file: file.size or 0):
@@ -48,12 +47,9 @@ def _raw_mail_warnings(files: Sequence[Source], config: DataConfig) -> list[str]
                 found.append(name)
     if not found:
         return []
-    fix = "unpack it if it is compressed, and name a message NAME.eml and a mailbox NAME.mbox"
-    if not config.has_third_converters:
-        fix += ", in a new run with protocol 12"
     return [
         f"the mail in {listing(found)} is trained as it is, with its addresses, attachments and quoted history; "
-        f"to leave those out, {fix}"
+        "to leave those out, unpack it if it is compressed, and name a message NAME.eml and a mailbox NAME.mbox"
     ]
 
 
@@ -62,22 +58,16 @@ def _tag_warnings(files: Sequence[Source], config: DataConfig) -> list[str]:
     kinds = ("json", "csv") if config.scripts else ("text", "json", "csv")
     readable = [file for file in files if format_of(file.name) in kinds]
     found = []
-    has_converter = False
     for name, path, *_ in heapq.nlargest(_MAX_FILES, readable, key=lambda file: file.size or 0):
         with contextlib.suppress(DataError, OSError):  # Reading the file reports the fault.
             share = _share(name, path, stamp_of(path))
             if share > 0.5:
                 found.append(f"{name} ({share:.0%})")
-                has_converter |= kind_of(path) is not kind_of(path, version_for(config))
     if not found:
         return []
-    if has_converter:
-        fix = "a new run with protocol 12 reads their visible text"
-    else:
-        fix = "remove the markup, or give a page or a mail its usual suffix"
     return [
         f"the model would learn mostly markup or encoded bytes from {several(len(found), 'file')}: {listing(found)}; "
-        f"{fix}; for source code, add --set data.scripts=true"
+        "remove the markup, or give a page or a mail its usual suffix; for source code, add --set data.scripts=true"
     ]
 
 

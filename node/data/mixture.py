@@ -162,13 +162,12 @@ class Mixture:
         self.names = index.sources
         self.weights = parse_weights(config.weights or "1")
         self.sources = [
-            Schedule(index, context, seed, val_tokens, number, config.mix_bytes, spares_files=config.spares_files)
-            for number in range(len(index.sources))
+            Schedule(index, context, seed, val_tokens, number, config.mix_bytes) for number in range(len(index.sources))
         ]
         if sum(source.units > 0 for source in self.sources) != len(self.weights):
             raise DataError('data.weights does not suit the data; write files = "auto" in [data], and sign again')
         self._shards = index.shards
-        self._has_trained_counts = config.has_third_reader and index.context in (None, context)
+        self._has_trained_counts = index.context in (None, context)
         self._source_of_shard = [shard.source for shard in index.shards]
         self._positions = list(_read_positions(config.positions).values())
         self._positions += [Position()] * len(self.weights)  # A source without an entry starts at unit 0.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections import Counter
-from collections.abc import Collection, Hashable, Sequence
+from collections.abc import Hashable, Sequence
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
 
@@ -16,7 +16,7 @@ from atoll.protocol.base.units import several
 from atoll.protocol.sync.file_list import OnProgress
 
 from .candidates import Candidate, Selection
-from .conversion.output import SECOND, THIRD, Unreadable
+from .conversion.output import Unreadable
 from .conversion.store import (
     CHAT_EXPORT,
     MAIL,
@@ -25,11 +25,9 @@ from .conversion.store import (
     WORKBOOK,
     Kind,
     convert,
-    has_newer_text,
     kind_of,
-    version_for,
 )
-from .export_files import NOT_CONVERSATIONS, is_vendors_name, rest_as_released, rest_of_exports
+from .export_files import NOT_CONVERSATIONS, is_vendors_name, rest_of_exports
 from .formats.columns import is_examples
 from .formats.documents import find_columns
 from .formats.streams import Source, stamp_of
@@ -45,36 +43,26 @@ WAY_OUT_OF_AN_EXPORT = (
 )
 LISTED = 5
 """The most files that one warning names."""
-_OUTDATED = {
-    SECOND: "atoll 0.9.0 did, which loses the rows or empty cells of tables and the words in ChatGPT's links",
-    THIRD: "atoll 0.10.0 did, which can keep hidden text, links and forwarded mail, and change numbers",
-}
 
 
-def prepare_own_files(
-    selection: Selection, config: DataConfig, on_progress: OnProgress, released_roots: Collection[str] = ()
-) -> None:
+def prepare_own_files(selection: Selection, config: DataConfig, on_progress: OnProgress) -> None:
     """Change ``selection`` so that it has only plain files that are no secrets, and warn of what that leaves out.
-
-    Under ``released_roots``, only those files of a chat export are left out that 0.9.0 has known.
 
     Raises:
         DataError: A file that the user has named cannot be converted.
     """
-    version = version_for(config)
     originals = [file for file in selection.files if not file.original and not is_source(file, config)]
-    kinds = {file.name: kind for file in originals if (kind := kind_of(_path(file), version))}
+    kinds = {file.name: kind for file in originals if (kind := kind_of(_path(file)))}
     exports = [file for file in selection.files if kinds.get(file.name) is CHAT_EXPORT]
-    _skip_rest_of_exports(selection, exports, config, released_roots)
-    if version > THIRD:
-        _skip_unused_mail(selection, [file for file in selection.files if kinds.get(file.name) in (MAIL, MAILBOX)])
+    _skip_rest_of_exports(selection, exports)
+    _skip_unused_mail(selection, [file for file in selection.files if kinds.get(file.name) in (MAIL, MAILBOX)])
     pages = [file for file in selection.files if kinds.get(file.name) is PAGE]
     _skip_files_of_pages(selection, pages, config)
     _convert_all(selection, kinds, config, on_progress)
     _skip_secrets(selection, config)
     if not config.scripts:
         selection.warnings += code_warnings(selection.files, set(map(_path, pages)))
-    if config.has_second_converters and config.source != "private":
+    if config.source != "private":
         _empty_unused_columns(selection, config)
     if exports:
         names = listing([file.name for file in exports])
@@ -123,24 +111,13 @@ def _exposure(config: DataConfig) -> str:
     return "everybody who can join the run can download the text; in an open run, that is anybody with its address"
 
 
-def _skip_rest_of_exports(
-    selection: Selection, exports: Sequence[Candidate], config: DataConfig, released_roots: Collection[str]
-) -> None:
+def _skip_rest_of_exports(selection: Selection, exports: Sequence[Candidate]) -> None:
     """Skip all files of chat exports but their conversations, and say how to use those that are the user's own."""
     conversations = {_path(file) for file in exports}
     rest = rest_of_exports([file for file in selection.files if not file.original], conversations)
-    released = [file for file in selection.files if file.root in released_roots]
-    formerly_skipped = rest_as_released(released, conversations, is_first=not config.has_second_converters)
-    kept = [file.name for file in released if file.name in rest and file.name not in formerly_skipped]
-    skipped = (rest.keys() - kept) | formerly_skipped
     # The user's own files come first, because a few of them would be lost among hundreds of uploads.
-    left_out = sorted((name for name in rest if name in skipped), key=lambda name: (is_vendors_name(name), name))
-    selection.skip(lambda file: NOT_CONVERSATIONS if file.name in skipped else None)
-    if kept:
-        selection.warnings.append(
-            f"the run keeps {several(len(kept), 'file')} from the folder of a chat export, which a new run would leave "
-            f"out: {listing(kept)}; {_exposure(config)}"
-        )
+    left_out = sorted(rest, key=lambda name: (is_vendors_name(name), name))
+    selection.skip(lambda file: NOT_CONVERSATIONS if file.name in rest else None)
     if left_out:
         folders = listing(sorted({str(rest[name]) for name in left_out}))
         selection.warnings.append(
@@ -159,7 +136,7 @@ def _skip_unused_mail(selection: Selection, mail: Sequence[Candidate]) -> None:
 
 def _skip_files_of_pages(selection: Selection, pages: Sequence[Candidate], config: DataConfig) -> None:
     names = files_of_pages(selection.files, pages)
-    if config.has_fourth_converters and not config.scripts:
+    if not config.scripts:
         names |= files_of_sites(selection.files, pages)
     selection.skip(lambda file: "belongs to a web page" if file.name in names else None)
     if sheets := sorted(name for name in names if name.lower().endswith(".css")):
@@ -199,11 +176,9 @@ def _convert_all(selection: Selection, kinds: dict[str, Kind], config: DataConfi
     done = 0
     files = []
     refusals = []
-    outdated = []
     losses = []
     mailboxes: Counter[str] = Counter()
     labels: Counter[str] = Counter()
-    version = version_for(config)
     for file in selection.files:
         if file.name not in kinds:
             files.append(file)
@@ -211,7 +186,7 @@ def _convert_all(selection: Selection, kinds: dict[str, Kind], config: DataConfi
         on_progress(done, total)
         done += file.size
         try:
-            conversion = convert(_path(file), kinds[file.name], version)
+            conversion = convert(_path(file), kinds[file.name])
         except Unreadable as error:
             if file.is_named:
                 raise DataError(printable(f"{file.name} cannot be used: {error}")) from None
@@ -224,8 +199,6 @@ def _convert_all(selection: Selection, kinds: dict[str, Kind], config: DataConfi
             is_alone = kinds[file.name] is MAIL
             mailboxes[f"{_path(file).parent.name}/" if is_alone else file.name] += conversion.labels[""]
             labels.update({label: count for label, count in conversion.labels.items() if label})
-        if version in _OUTDATED and has_newer_text(_path(file), kinds[file.name], version):
-            outdated.append(file.name)
         del selection.found[file.name]
         parts = _plain_forms(file, kinds[file.name], conversion.parts)
         for part in parts:
@@ -244,10 +217,6 @@ def _convert_all(selection: Selection, kinds: dict[str, Kind], config: DataConfi
         selection.warnings.append(
             f"the messages that are used are in {_counts(mailboxes)}{with_labels}; if any of these is spam, trash or "
             "drafts, export the mail again without it"
-        )
-    if outdated:
-        selection.warnings.append(
-            f"the run reads {listing(outdated)} as {_OUTDATED[version]}; a new run with protocol 12 does not"
         )
 
 

@@ -7,7 +7,6 @@ import hashlib
 import itertools
 import json
 import os
-import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from pathlib import Path
@@ -25,34 +24,33 @@ from atoll.protocol.sync.locations import SEPARATOR, is_alias
 
 from . import hub, text
 from .cache import write_atomically
-from .conversion.output import SECOND
-from .conversion.store import is_revised_after
 from .converted_files import keep, locate_copy, publish_converted
-from .counting import count_examples, find_losses, hold_out_rows
-from .faults import MAX_FILES, REMEDY, find_faults, held_out_faults
+from .counting import count_examples, hold_out_rows
 from .formats.copies import Repeats
 from .formats.documents import Reader, find_columns, format_of
 from .formats.streams import Source, compression_of
 from .index import Index
 from .mixture import Mixture
-from .released_choice import is_unchanged_since
 from .row_cache import survey_once
 from .samples import bos_of
 from .schedule import FEW_PARTS
-from .selection import RELEASES, as_released, local_candidates, select
+from .selection import local_candidates, select
 from .shards import schedule_of
 from .sources import has_sources, survey_sources
 from .survey import Survey, survey_local
 from .tokens.tokenizer import Tokenizer
 
 SMALL_TEXT = 32 << 20
-"""Bytes up to which plain text is held in memory, so that nodes of every release can train on it."""
+"""Bytes up to which plain text is held in memory, and is not cut into shards."""
+TOKEN_FILES = 1
+"""Part of a cache's recipe. Raise it whenever the same settings give other token files."""
 SEARCHED = 1 << 23
-"""The characters at the start of a file in which repeated rows are looked for, unless all data is being read."""
+"""The characters at the start of a file in which :func:`repeat_warnings` looks."""
+SEARCHED_IN_ALL = 4 * SEARCHED
 PRIVATE = hashlib.sha256(b"private").hexdigest()
 """The value of ``data.files`` in a run whose nodes bring their own data."""
 
-_SELECTING = ("examples", "columns", "reader", "scripts")
+_SELECTING = ("columns", "scripts")
 
 Paths = str | Path | Sequence[str | Path]
 _watchers: ContextVar[tuple[OnProgress, Callable[[Survey], None]]] = ContextVar(
@@ -117,7 +115,7 @@ def data_table(
     is_bytes: bool = True,
     further: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
-    """Return the ``[data]`` table for what the user has named, with the oldest source that reads it correctly.
+    """Return the ``[data]`` table for what the user has named, with the simplest source that reads it correctly.
 
     Args:
         data: "stdlib", "private", or local paths or Hub names.
@@ -141,8 +139,6 @@ def data_table(
         candidates = local_candidates(paths, as_list(val_data))
         rules = {key: value for key, value in (further or {}).items() if key in _SELECTING}
         config = DataConfig.from_table(sharded_table([], None, text_field) | rules)
-        # They choose the converters. Whether they suit the other fields depends on the source that is found here.
-        config = config.model_copy(update={key: (further or {}).get(key) for key in ("sampling", "converters")})
         files = select(candidates, text_field, ", ".join(paths), config, on_progress=progress_watcher()).files
         is_plain = all(f.split == "train" and format_of(f.name) == "text" and not compression_of(f.name) for f in files)
         is_small = sum(file.size for file in candidates) <= SMALL_TEXT
@@ -151,7 +147,7 @@ def data_table(
                 raw = text.read(Path(paths[0]))
                 is_same = sorted(f.name for f in raw) == [f.name for f in files]
                 # Text in memory is split without regard to copies.
-                has_copies = config.keeps_copies_together and len({f.data for f in raw}) < len(raw)
+                has_copies = len({f.data for f in raw}) < len(raw)
                 if is_same and not has_copies and all(_is_clean(f.data) for f in raw):
                     return {"source": "text", "path": paths[0]}
     return sharded_table(paths, val_data, text_field)
@@ -160,12 +156,6 @@ def data_table(
 def progress_watcher() -> OnProgress:
     """Return what the enclosing :func:`watching` reports progress to."""
     return _watchers.get()[0]
-
-
-def has_revised_files(paths: Sequence[str], version: int = SECOND) -> bool:
-    """Return whether converters after ``version`` may give a local file among ``paths`` another text."""
-    files = local_candidates(local_paths(join_paths(paths)))
-    return any(file.path and is_revised_after(file.path, version) for file in files)
 
 
 def _is_clean(data: bytes) -> bool:
@@ -191,19 +181,22 @@ def _survey(config: DataConfig, tokenizer: Tokenizer | None, context: int | None
         survey = hub.survey_hub(config, tokenizer)
     else:
         survey = survey_local(config, tokenizer, on_progress)
+    complete_survey(survey, config, tokenizer, context)
+    return survey
+
+
+def complete_survey(survey: Survey, config: DataConfig, tokenizer: Tokenizer | None, context: int | None) -> None:
+    """Add to the index of a survey what is held out, and with a ``context`` the sequences of its examples."""
     survey.warnings[:0] = survey.selection.warnings
     if tokenizer is not None:
-        survey.index = msgspec.structs.replace(survey.index, bos=bos_of(config, tokenizer))
+        survey.index = msgspec.structs.replace(survey.index, bos=bos_of(tokenizer))
     is_only_listed = tokenizer is None and survey.documents is None
-    if config.keeps_copies_together and not is_only_listed:
+    if not is_only_listed:
         hold_out_rows(survey, config, tokenizer, context)
-    if not config.spares_files and config.source != "hub":
-        find_losses(survey, config, tokenizer, context)
-    if config.examples and tokenizer is not None and context is not None:
-        count_examples(survey, config, tokenizer, context, on_progress)
+    if tokenizer is not None and context is not None:
+        count_examples(survey, config, tokenizer, context, progress_watcher())
     if survey.overlap:
         survey.report.notes.extend(survey.overlap.warnings())
-    return survey
 
 
 def pin_sharded(config: DataConfig, tokenizer: Tokenizer, context: int | None = None) -> DataConfig:
@@ -215,7 +208,11 @@ def pin_sharded(config: DataConfig, tokenizer: Tokenizer, context: int | None = 
         return config.model_copy(update={"files": PRIVATE})
     for path in local_paths(config.path):
         text.refuse_keys(path)
-    survey = survey_of(config, tokenizer, context)
+    return pin_survey(survey_of(config, tokenizer, context), config)
+
+
+def pin_survey(survey: Survey, config: DataConfig) -> DataConfig:
+    """Return ``config`` with the pins that follow from a complete survey, and keep its index and converted files."""
     digest = survey.index.digest()
     write_atomically(cache_home() / "files" / digest, [survey.index.encode()])
     for file, indexed in zip(survey.selection.files, survey.index.files, strict=True):
@@ -227,7 +224,7 @@ def pin_sharded(config: DataConfig, tokenizer: Tokenizer, context: int | None = 
     if survey.index.too_small and config.hold_out is not False:
         pins["too_small"] = True
     shared = survey.report.shared_system_prompt
-    if config.spares_files and config.system_prompt is None and shared and len(shared) <= MAX_SYSTEM_PROMPT:
+    if config.system_prompt is None and shared and len(shared) <= MAX_SYSTEM_PROMPT:
         pins["system_prompt"] = shared
     if survey.tally is not None and not survey.tally.has_examples:
         pins["packing"] = None  # The trainer need not prepare for several examples in a sequence.
@@ -235,12 +232,11 @@ def pin_sharded(config: DataConfig, tokenizer: Tokenizer, context: int | None = 
 
 
 def with_epoch_units(config: DataConfig, model: AnyModelConfig, budget: int = 0) -> DataConfig:
-    """Return pinned data with ``epoch_units``, if the run needs protocol 4 anyway or asks for it with a value above 0.
+    """Return pinned data with ``epoch_units``, unless that is 0, or it is not given and the data is small.
 
     It is unchanged if its index is not on this machine. A mixture keeps a given value, or gets one for ``budget``.
     """
-    is_wanted = config.examples if config.epoch_units is None else config.epoch_units > 0
-    if not is_wanted or config.source not in ("files", "hub") or (content := read_pinned(config)) is None:
+    if config.epoch_units == 0 or config.source not in ("files", "hub") or (content := read_pinned(config)) is None:
         return config
     schedule = schedule_of(config, Index.decode(content), model)
     if config.epoch_units is None:
@@ -296,7 +292,7 @@ def open_index(
             return index, None
         on_progress, _ = _watchers.get()
         return index, locate_copy(parse_index(content), roots, on_progress)
-    survey = _survey_as_before(config, tokenizer, context, known)
+    survey = survey_of(config, tokenizer, context)
     if config.source != "private" and config.files not in (None, survey.index.digest()):
         raise DataError(
             f"the training data differs from the run's: {config.count} files are pinned, and {config.path} has "
@@ -309,82 +305,19 @@ def open_index(
     return survey.index, [file.path for file in survey.selection.files if file.path]
 
 
-def _survey_as_before(config: DataConfig, tokenizer: Tokenizer, context: int | None, known: Sequence[Path]) -> Survey:
-    """Survey a node's files. They are chosen as in an earlier release if only that gives the expected index."""
-    paths = local_paths(config.path, config.val_path)
-    expected = config.files
-    if config.source == "private":  # Private data pins nothing, so it keeps its files until the user changes them.
-        earlier = next((index for index in known if is_unchanged_since(index, paths)), None)
-        expected = hashlib.sha256(earlier.read_bytes()).hexdigest() if earlier else None
-
-    # Only for private data does the manifest leave the converters open.
-    as_before = config.model_copy(update={"converters": config.converters or 2})
-
-    def released() -> Survey | None:
-        if expected is not None and config.has_fourth_converters and config.converters is None:
-            with contextlib.suppress(DataError):
-                found = survey_once(_survey, config.model_copy(update={"converters": 3}), tokenizer, context)
-                if found.index.digest() == expected:
-                    return found
-        for release in RELEASES if paths and expected is not None else ():
-            with as_released(paths, release), contextlib.suppress(DataError):
-                found = survey_once(_survey, as_before, tokenizer, context)
-                if found.index.digest() == expected:
-                    return found
-        return None
-
-    try:
-        survey = survey_once(_survey, config, tokenizer, context)
-    except DataError:  # All files of the run may be left out today.
-        if (kept := released()) is None:
-            raise
-        survey = kept
-    if survey.index.digest() != expected:
-        survey = released() or survey
-    _, on_survey = _watchers.get()
-    on_survey(survey)
-    return survey
-
-
 def recipe_of(config: DataConfig, tokenizer: Path | None, context: int) -> bytes:
     """Return what the token files of a run depend on besides its index. ``tokenizer`` is the pinned folder."""
     unrelated = {"path", "val_path", "epoch_units", "weights", "positions", "rehearsal", "fill"}
     unrelated |= {"system_prompt", "too_small"}
     table = config.model_dump(exclude_none=True, exclude=unrelated)
-    return json.dumps([table, tokenizer and tokenizer.name, context], sort_keys=True).encode()
-
-
-def old_faults(config: DataConfig, tokenizer: Tokenizer, index: Index | None, sources: Sequence[Source]) -> list[str]:
-    """Return a warning for each way in which a manifest with an older way of reading trains on the wrong tokens.
-
-    Args:
-        config: The run's data.
-        tokenizer: The run's tokenizer.
-        index: The index of the data, if it is known.
-        sources: Files of the data that are on this machine.
-    """
-    repeats = []
-    is_split_automatically = index is not None and not any(shard.is_validation for shard in index.shards)
-    if is_split_automatically and not config.keeps_copies_together:
-        repeats = repeat_warnings(config, sources)
-    if config.has_third_reader:
-        return repeats
-    files = index.files if index is not None else []
-    faults = find_faults(config, tokenizer, [file.column for file in files], sources)
-    if index is not None:
-        faults += held_out_faults(config, index)
-    if not config.examples and any(re.search(r"(^|/)cache-[^/]*\.arrow$", file.name) for file in files):
-        faults.append("the cache files of a save_to_disk folder are trained on as if they were data")
-    if not faults:
-        return repeats
-    return [f"this manifest trains on the wrong tokens: {'; '.join(faults)}. {REMEDY}", *repeats]
+    return json.dumps([TOKEN_FILES, table, tokenizer and tokenizer.name, context], sort_keys=True).encode()
 
 
 def repeat_warnings(config: DataConfig, sources: Sequence[Source]) -> list[str]:
-    """Return a warning if the first files of a run that does not keep copies apart repeat themselves."""
+    """Return a warning if the first files of a ``text`` source, which is split without regard to copies, repeat."""
     repeats = Repeats(keeps_rows_apart=False)
-    left = MAX_FILES * SEARCHED
-    for source in (source for source in sources if source.is_first):
+    left = SEARCHED_IN_ALL
+    for source in sources:
         with contextlib.suppress(DataError):
             chunks = repeats.watch(Reader(config).read(source, find_columns(source, config)), source.name)
             read = 0

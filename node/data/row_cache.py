@@ -24,7 +24,7 @@ from .formats.columns import is_examples
 from .formats.documents import Chunk, Reader
 from .formats.report import Report
 from .formats.streams import Source, stamp_of
-from .selection import kept_roots, local_candidates
+from .selection import local_candidates
 from .tokens.packing import Encoded, Encoder
 from .tokens.tokenizer import PretrainedTokenizer, Tokenizer
 
@@ -90,7 +90,7 @@ def survey_once(
         return read(config, tokenizer, context)
     files = local_candidates(local_paths(config.path, config.val_path))
     stamps = tuple(stamp_of(file.path) for file in files if file.path)
-    key = (read, _settings(config, _RESULTS), _name(tokenizer), context, stamps, kept_roots.get())
+    key = (read, _settings(config, _RESULTS), _name(tokenizer), context, stamps)
     if key not in memory.surveys:
         memory.surveys[key] = read(config, tokenizer, context)
     return cast(_Survey, memory.surveys[key])  # The key includes ``read``.
@@ -101,7 +101,7 @@ class RememberingReader(Reader):
 
     def read(self, source: Source, column: str) -> Iterator[Chunk]:
         memory = _memory.get()
-        if memory is None or self._config is None or not is_examples(column):
+        if memory is None or not is_examples(column):
             yield from super().read(source, column)
             return
         key = (stamp_of(source.path), source.offset, source.size, column, _settings(self._config, _UNREAD))

@@ -7,8 +7,6 @@ from typing import NamedTuple, Protocol, Self, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from atoll.node.models.data_config import DataConfig
-
 from .tokens.tokenizer import Tokenizer
 from .units import Units
 
@@ -105,9 +103,9 @@ class Samples(Protocol):
         """Return the held-out sequences, which are the same on every call and are never returned by :meth:`batch`."""
 
 
-def bos_of(config: DataConfig, tokenizer: Tokenizer) -> int | None:
+def bos_of(tokenizer: Tokenizer) -> int | None:
     """Return the token with which a run starts every sequence of plain text, if it has one."""
-    return tokenizer.start[0] if config.is_spread and tokenizer.start else None
+    return tokenizer.start[0] if tokenizer.start else None
 
 
 def with_bos(windows: NDArray[Token], bos: int | None) -> NDArray[Token]:

@@ -3,8 +3,8 @@
 Each part has a fixed number of slots, which the index gives or which follows from its token count, and an epoch visits
 every slot once.
 Each epoch puts the parts in an order and cuts that into small groups, whose slots are shuffled together. The order is
-that of :mod:`.mixing.interleaving`, or in older runs one shuffled shard after another. All nodes compute the same
-mapping from the index, the context and the seed. docs/spec/samples.md specifies it.
+that of :mod:`.mixing.interleaving`. All nodes compute the same mapping from the index, the context and the seed.
+docs/spec/samples.md specifies it.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ from typing import NamedTuple, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
+
+from atoll.node.models.data_config import MIX_MB
 
 from .index import Index
 from .mixing.interleaving import Circle, Interleaving
@@ -26,10 +28,6 @@ GROUP = 8
 """The most parts whose sequences are shuffled together. A node's first step waits for them."""
 FEW_PARTS = 16
 """Up to this many parts, every node downloads all of the data, and leases are adjacent."""
-MIXED = 4
-"""Like :data:`GROUP`, in a run without ``data.sampling``."""
-VALIDATION_PARTS = 4
-"""The most parts that the validation set of such a run is taken from."""
 HELD_OUT_SHARE = 20
 """Without validation files, at most one in this many tokens of a part is held out."""
 
@@ -48,7 +46,7 @@ class _Epoch(NamedTuple):
     """The parts in the order of this epoch."""
     bounds: NDArray[np.int64]
     """The first slot of each part in that order, followed by the number of slots."""
-    circle: Circle | None
+    circle: Circle
 
 
 class Schedule:
@@ -59,8 +57,7 @@ class Schedule:
         context: The number of predicted tokens in a sequence.
         seed: The seed of the order.
         val_tokens: The most tokens in the validation set.
-        mix_bytes: The most bytes of files that are mixed at once, or None for the order of older runs.
-        spares_files: Whether the run has ``data.sampling = 3``.
+        mix_bytes: The most bytes of files that are mixed at once.
 
     Attributes:
         slots: The number of sample units that each part gives in an epoch, by its position in the index.
@@ -78,12 +75,9 @@ class Schedule:
         seed: int,
         val_tokens: int,
         source: int = 0,
-        mix_bytes: int | None = None,
-        *,
-        spares_files: bool = False,
+        mix_bytes: int = MIX_MB * 1_000_000,
     ) -> None:
         self.context = context
-        self.spares_files = spares_files
         self.seed = seed
         self.bos = index.bos
         self.names = [""]
@@ -97,16 +91,12 @@ class Schedule:
         is_validation = np.array([shard.is_validation for shard in shards])[self._shard]
         self.has_validation_files = bool(is_validation.any())
         pool = np.flatnonzero((is_validation == self.has_validation_files) & (tokens > 0))
-        self.interleaving: Interleaving | None = None
-        if mix_bytes is None:
-            chosen = self._validation_from_few_files(pool, counts, tokens)
-        else:
-            sizes = np.maximum(index.sizes()[self._offset : self._offset + len(shards)], 1)
-            chosen = pool[choose_parts(self._shard[pool], sizes)]
-            self.interleaving = Interleaving(np.where(is_validation[self._first], 0, sizes), counts, mix_bytes)
+        sizes = np.maximum(index.sizes()[self._offset : self._offset + len(shards)], 1)
+        chosen = pool[choose_parts(self._shard[pool], sizes)]
+        self.interleaving = Interleaving(np.where(is_validation[self._first], 0, sizes), counts, mix_bytes)
         self.validation = [self.part(int(position)) for position in chosen]
         self.quota = max(val_tokens // max(len(chosen), 1), 2)
-        self.is_named = spares_files and not self.has_validation_files and source not in index.held_out_below
+        self.is_named = not self.has_validation_files and source not in index.held_out_below
         if not (self.has_validation_files or self.is_named):
             tokens[chosen] -= np.minimum(tokens[chosen] // HELD_OUT_SHARE, self.quota)
         self.slots = np.where(is_validation | (tokens == 0), 0, np.maximum(self.windows(tokens - 1), 1))
@@ -120,22 +110,12 @@ class Schedule:
         self.group_size = int(np.diff(self._groups).max(initial=1))
 
     def windows(self, targets: _Count) -> _Count:
-        """Return the sequences for so many predicted tokens. Older runs drop the rest, which may be a whole file."""
-        return -(-targets // self.context) if self.spares_files else targets // self.context
-
-    def _validation_from_few_files(
-        self, pool: NDArray[np.int64], counts: NDArray[np.int64], tokens: NDArray[np.int64]
-    ) -> NDArray[np.int64]:
-        """Return the validation parts of an older run, which takes them from one file if any has several parts."""
-        if counts[self._shard[pool]].max(initial=1) > 1:
-            pool = pool[self._shard[pool] == self._shard[pool[np.argmax(tokens[pool])]]]
-        return np.unique(pool[np.arange(VALIDATION_PARTS) * len(pool) // VALIDATION_PARTS]) if len(pool) else pool
+        """Return the sequences for so many predicted tokens. The last one may be shorter."""
+        return -(-targets // self.context)
 
     def _cut_groups(self) -> NDArray[np.int64]:
         """Return where each group starts in the order of an epoch, followed by the number of parts."""
         parts = len(self._used)
-        if self.interleaving is None:
-            return np.append(np.arange(0, parts, MIXED), parts)
         # With adjacent leases, all nodes are in the same group, so it must have all of the data.
         count = 1 if parts <= FEW_PARTS else -(-parts // GROUP)
         return np.arange(count + 1) * parts // count
@@ -160,7 +140,7 @@ class Schedule:
     def held_out(self, part: Part, tokens: int) -> range:
         """Return the positions of the validation tokens in a part that has ``tokens`` tokens.
 
-        With an interleaving, only their number counts, because they are excerpts from the whole part.
+        Only their number counts, because they are excerpts from the whole part.
         """
         if part not in self.validation or self.is_named:
             return range(tokens, tokens)
@@ -207,8 +187,6 @@ class Schedule:
         """Return the shards that take turns around a unit. A node that deleted one would soon download it again."""
         epoch, first, _ = self._group_of(unit)
         order, _, circle = self._epoch(epoch)
-        if self.interleaving is None or circle is None:
-            return set()
         return set((self._offset + self.interleaving.open_shards(circle, int(order[first]))).tolist())
 
     def _group_of(self, unit: int) -> tuple[int, int, int]:
@@ -222,16 +200,7 @@ class Schedule:
         if epoch not in self._epochs:
             if len(self._epochs) >= 4:
                 del self._epochs[next(iter(self._epochs))]
-            if self.interleaving is None:
-                circle = None
-                order = self._shard_by_shard(epoch)
-            else:
-                circle = self.interleaving.circle(self.seed, epoch)
-                order = self._used[circle.parts[self._used].argsort(kind="stable")]
+            circle = self.interleaving.circle(self.seed, epoch)
+            order = self._used[circle.parts[self._used].argsort(kind="stable")]
             self._epochs[epoch] = _Epoch(order, np.concatenate([[0], np.cumsum(self.slots[order])]), circle)
         return self._epochs[epoch]
-
-    def _shard_by_shard(self, epoch: int) -> NDArray[np.int64]:
-        shards, parts = len(self._first), len(self._shard)
-        shard_rank = permute(np.arange(shards), shards, self.seed, epoch)[self._shard[self._used]]
-        return self._used[np.lexsort((permute(self._used, parts, self.seed, epoch), shard_rank))]

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextvars import ContextVar
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Literal
 
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
@@ -20,7 +17,7 @@ from atoll.protocol.sync.file_list import OnProgress, portable_name, split_paths
 
 from .candidates import Candidate, Selection
 from .export_files import NOT_CONVERSATIONS
-from .formats.card import Configuration, card_splits, configurations, read_card
+from .formats.card import Configuration, configurations, read_card
 from .formats.columns import NoTextColumn
 from .formats.documents import find_columns, format_of
 from .formats.saved import leftovers
@@ -37,7 +34,7 @@ _SCRIPT = "not a data format, and there are data files"
 _HUB_SCRIPT = "not a data format"
 _ARCHIVE = "an archive, which must be unpacked first"
 _NO_SPLIT = "in no split"
-_WITH_SCRIPTS = "add --set data.scripts=true, which needs protocol 7"
+_WITH_SCRIPTS = "add --set data.scripts=true"
 _WAYS_TO_INCLUDE = {
     _SCRIPT: _WITH_SCRIPTS,
     _HUB_SCRIPT: f"download the data set and specify its folder, or for source code {_WITH_SCRIPTS}",
@@ -65,31 +62,6 @@ _LFS_POINTER = b"version https://git-lfs.github.com/spec/"
 
 
 Adjust = Callable[[list[Candidate]], list[Candidate]]
-Release = Literal["0.7.0", "0.9.0"]
-RELEASES: tuple[Release, ...] = ("0.9.0", "0.7.0")
-"""The last releases with each earlier way to choose files. Their runs keep those files.
-
-0.9.0 leaves out only the files of a chat export that it knows. 0.7.0 converts nothing, looks for no secret, and counts
-the names of splits in any folder.
-"""
-kept_roots: ContextVar[frozenset[tuple[str, Release]]] = ContextVar("kept_roots", default=frozenset())
-"""The absolute paths that are inside :func:`as_in_releases`, each with its release."""
-
-
-@contextlib.contextmanager
-def as_in_releases(releases: Mapping[Path, Release]) -> Iterator[None]:
-    """Within the block, choose the files at each path as its release did."""
-    roots = frozenset((os.path.abspath(os.path.expanduser(path)), release) for path, release in releases.items())
-    token = kept_roots.set(roots)
-    try:
-        yield
-    finally:
-        kept_roots.reset(token)
-
-
-def as_released(paths: Iterable[str | Path], release: Release = "0.7.0") -> contextlib.AbstractContextManager[None]:
-    """Return :func:`as_in_releases` for paths of one release."""
-    return as_in_releases({Path(path): release for path in paths})
 
 
 def is_clutter(name: str, *, descriptions: bool = True) -> str | None:
@@ -118,7 +90,7 @@ def local_candidates(paths: Sequence[str | Path], val_paths: Sequence[str | Path
                     name = f"_/{name}"
                 names.add(name)
                 found[real] = Candidate(name, path.stat().st_size, path, is_named=is_file, split=split, root=str(root))
-            elif is_file and (str(root), "0.7.0") not in kept_roots.get():  # It is named after its folder.
+            elif is_file:  # It is named after its folder.
                 found[real].is_named = True
             if not is_file and len(str(root)) > len(found[real].nearest_root):
                 found[real].nearest_root = str(root)
@@ -139,7 +111,7 @@ def select(
         candidates: All files of the data set.
         text_field: The text column that the user has chosen.
         where: The location of the data set, for messages.
-        config: The run's data, which replaces ``text_field``. Without it, the rules of older manifests apply.
+        config: The run's data, which replaces ``text_field``.
         card: The metadata of a Hub data set.
         on_progress: Called while files are converted.
 
@@ -154,18 +126,12 @@ def select(
     result = Selection(list(candidates), found={file.name: file for file in candidates})
     skip = result.skip
     config = config or DataConfig(source="files", text_field=text_field)
-    if config.examples:
-        stale = leftovers({file.name: file.path for file in candidates})
-        skip(lambda file: None if file.is_named or file.name not in stale else _by_name(file) or stale[file.name])
+    stale = leftovers({file.name: file.path for file in candidates})
+    skip(lambda file: None if file.is_named or file.name not in stale else _by_name(file) or stale[file.name])
     _prepare(result, config, on_progress)
     skip(lambda file: _unusable(file, has_scripts=bool(config.scripts)))
-    mark_titles([file for file in result.files if _is_own(file)])
-    if config.has_third_reader:
-        unsplit = assign_splits(result.files, card, result.notes)
-    elif config.reader:
-        unsplit = _second_reader_splits(result.files, card)
-    else:
-        unsplit = {}
+    mark_titles([file for file in result.files if file.path is not None])
+    unsplit = assign_splits(result.files, card, result.notes)
     skip(lambda file: unsplit.get(file.name))
     _assign_splits(result.files)
     skip(lambda file: "test split" if file.split == "test" else None)
@@ -197,19 +163,14 @@ def select(
     return result
 
 
-def _is_own(file: Candidate) -> bool:
-    """Return whether a file may be any file of the user's. One on the Hub is part of a data set."""
-    return file.path is not None and (file.root, "0.7.0") not in kept_roots.get()
-
-
 def _prepare(selection: Selection, config: DataConfig, on_progress: OnProgress) -> None:
     """Do :func:`prepare_own_files` for the user's own files, except those whose name or size rules them out."""
-    others = [file for file in selection.files if not _is_own(file)]
-    selection.files = [file for file in selection.files if _is_own(file)]
+    others = [file for file in selection.files if file.path is None]
+    selection.files = [file for file in selection.files if file.path is not None]
     selection.skip(lambda file: None if file.is_named else _by_name(file))
     selection.skip(lambda file: None if file.size else "empty")
     selection.skip(lambda file: _ARCHIVE if plain_name(file.name).endswith(_ARCHIVES) else None)
-    prepare_own_files(selection, config, on_progress, {root for root, _ in kept_roots.get()})
+    prepare_own_files(selection, config, on_progress)
     selection.files += others
 
 
@@ -405,27 +366,6 @@ def _uses(configuration: Configuration, files: Mapping[str, Candidate]) -> Itera
     for name, meaning in meanings.items():
         if meaning is not None and meaning != "train":
             yield from ((path, meaning) for path in splits[name])
-
-
-def _second_reader_splits(files: Sequence[Candidate], card: object) -> dict[str, str]:
-    """Like :func:`assign_splits`, with the reading of cards that runs with ``data.reader = 2`` depend on."""
-    skipped: dict[str, str] = {}
-    for root in {file.root for file in files}:
-        undecided = _undecided_files(files, root)
-        is_local = any(file.path for file in undecided.values())
-        root_card = read_card(Path(root, "README.md")) if is_local else card
-        listed = card_splits(root_card, list(undecided))
-        if not listed:
-            continue
-        meanings = {name: {_meaning(split_name) for split_name in listed[name]} for name in listed}
-        has_train = any("train" in uses for uses in meanings.values())
-        for name, file in undecided.items():
-            # Here a file that is in several splits is held out.
-            file.split = next((split for split in _BY_PRIORITY if split in meanings.get(name, ())), None)
-            is_in_unknown_split = not file.split and any(listed.get(name, ()))
-            if name not in listed or (has_train and is_in_unknown_split):
-                skipped[file.name] = _UNLISTED
-    return skipped | _splits_by_name([file for file in files if file.split is None and file.name not in skipped])
 
 
 def _splits_by_name(files: Sequence[Candidate]) -> dict[str, str]:

@@ -91,7 +91,6 @@ class Layout(NamedTuple):
         quota: The most tokens that are kept of the rows that the index holds out.
         has_bos: Whether windows of plain text start with BOS.
         trains_all: Whether the examples that are chosen for validation are trained too.
-        on_held_out: Called with the positions of each example or window that is held out.
     """
 
     context: int
@@ -103,7 +102,6 @@ class Layout(NamedTuple):
     quota: int = 0
     has_bos: bool = False
     trains_all: bool = False
-    on_held_out: Callable[[range], object] = lambda positions: None
 
     def fit(self, tokens: Packed) -> Packed | None:
         """Return the tokens of an example that go into a sequence, or None if it is dropped."""
@@ -209,8 +207,6 @@ def token_file(
     rows, scored = _spread(_sequences(train, layout), layout.slots), _sequences(held_out, layout)
     tally.sequences, tally.held_out = len(rows), sum(span.length for span in held_out)
     tally.held_out_examples = sum(span.is_example for span in held_out)
-    for span in held_out:
-        layout.on_held_out(range(span.start, span.start + span.length))
     if layout.trains_all and not layout.is_validation:
         if end > held_start:  # They have been read twice.
             tally.examples -= tally.held_out_examples

@@ -6,7 +6,7 @@ import contextlib
 import itertools
 import os
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property, partial
 from pathlib import Path
 from typing import BinaryIO
@@ -21,7 +21,7 @@ from atoll.protocol.base.errors import DataError
 
 from . import hub
 from .cache import ShardCache, disk_errors, write_atomically
-from .formats.copies import choose_rows, cut_out, row_digest, text_digest
+from .formats.copies import cut_out, row_digest, text_digest
 from .formats.documents import Chunk, Reader, find_columns
 from .formats.overlap import Overlap
 from .formats.report import Report
@@ -31,7 +31,7 @@ from .mixing.validation import PLACES, Split
 from .mixture import Mixture
 from .rehearsal import Rehearsal
 from .samples import Batch, with_bos
-from .schedule import HELD_OUT_SHARE, Part, Schedule
+from .schedule import Part, Schedule
 from .sequences import HELD_OUT_MAGIC, Layout, Sequences, Tally, batch_of, held_out_rows, token_file
 from .survey import source_of
 from .tokens.packing import NO_LOSS, Encoded, Encoder, Packed
@@ -55,7 +55,7 @@ def schedule_for(data: DataConfig, index: Index, context: int, seed: int = 0, *,
     val_tokens = val_tokens_of(data, is_bytes=is_bytes)
     if data.weights or index.sources:
         return Mixture(data, index, context, seed, val_tokens)
-    return Schedule(index, context, seed, val_tokens, mix_bytes=data.mix_bytes, spares_files=data.spares_files)
+    return Schedule(index, context, seed, val_tokens, mix_bytes=data.mix_bytes)
 
 
 def val_tokens_of(config: DataConfig, *, is_bytes: bool) -> int:
@@ -68,7 +68,6 @@ class ShardReader:
 
     Attributes:
         row_report: Collects what is unused or left out when rows are read.
-        on_source: Called with each piece before it is read.
         overlap: Receives the rows that are read.
     """
 
@@ -82,7 +81,6 @@ class ShardReader:
         self.overlap: Overlap | None = None
         self._members = index.members()
         self.row_report = Report()
-        self.on_source: Callable[[Source], None] = lambda source: None
 
     def fetch(self, shard: int) -> int:
         """Do the slow work that precedes tokenising a shard, and return the number of broken rows that were skipped."""
@@ -121,16 +119,13 @@ class ShardReader:
     def _read_member(self, shard: int, member: Member, reader: Reader) -> Iterator[Chunk]:
         entry = self._index.shards[shard]
         source = self._source(member)
-        self.on_source(source)
         column = member.file.column
         if column is None:
             column = find_columns(source, self._config.of_source(entry.source))
         chunks = reader.read(source, column)
         if self.overlap:
             chunks = self.overlap.watch(chunks, source.name, entry.is_validation)
-        if self._config.spares_files:
-            return (msgspec.structs.replace(chunk, file=member.number) for chunk in chunks)
-        return chunks
+        return (msgspec.structs.replace(chunk, file=member.number) for chunk in chunks)
 
 
 class ShardTokenizer(ShardReader):
@@ -177,7 +172,7 @@ class ShardTokenizer(ShardReader):
         """Write the token file of a part unless it exists, and return what was written."""
         tally = Tally()
         if not self._cache.tokens(part).exists():
-            slots = self.schedule.slots_of(part) if self._config.examples else 0
+            slots = self.schedule.slots_of(part)
             write_atomically(self._cache.tokens(part), self._blocks(part, slots, tally))
             self._discard_downloads(part.shard)
         return tally
@@ -203,10 +198,6 @@ class ShardTokenizer(ShardReader):
             for tokens, is_example in self.encoder.encode(c for c in chunks if c.example or c.ids or c.is_first)
         )
         return list(itertools.islice((Encoded(tokens, kind) for tokens, kind in found if tokens is not None), count))
-
-    def choose_held_out(self, part: Part, known: Collection[str], tokens_of: Callable[[Chunk], int]) -> list[str]:
-        """Return the digests of the rows that a part should hold out, given those that others do."""
-        return choose_rows(self.chunks_of(part), self._layout(part, 0).quota, 1 / HELD_OUT_SHARE, tokens_of, known)
 
     def chunks_of(self, part: Part) -> list[Chunk]:
         """Return the content of a part, including what is held out."""
@@ -271,22 +262,17 @@ class ShardTokenizer(ShardReader):
     def _blocks(self, part: Part, slots: int, tally: Tally) -> Iterator[bytes]:
         reader = self._reader(part.shard)
         chunks = self._chunks(part, reader, tally)
-        if self._config.examples:
-            layout = self._layout(part, slots)
-            held: dict[str, Chunk] = {}
+        layout = self._layout(part, slots)
+        held: dict[str, Chunk] = {}
 
-            def held_rows() -> Iterator[Encoded]:
-                # Excerpts come last, because the quota may cut one, but not an example.
-                order = sorted(held, key=lambda digest: (digest in self._index.excerpts, digest))
-                for digest in order if layout.quota else ():
-                    yield from self.encoder.encode([held[digest]])
+        def held_rows() -> Iterator[Encoded]:
+            # Excerpts come last, because the quota may cut one, but not an example.
+            order = sorted(held, key=lambda digest: (digest in self._index.excerpts, digest))
+            for digest in order if layout.quota else ():
+                yield from self.encoder.encode([held[digest]])
 
-            trained = self.encoder.encode(self._without_held_out(chunks, part, held))
-            yield from token_file(trained, layout, tally, held_rows())
-        else:
-            for tokens, _ in self.encoder.encode(chunks):
-                tally.broken += not len(tokens)
-                yield tokens.tobytes()
+        trained = self.encoder.encode(self._without_held_out(chunks, part, held))
+        yield from token_file(trained, layout, tally, held_rows())
         tally.broken += reader.broken
 
 
@@ -338,15 +324,15 @@ class ShardSamples:
                 taken = np.array([(epoch * slots + slot) % count for _, epoch, slot in found], np.int64)
                 turns = permute(taken, count, schedule.seed, position).tolist()
             has_examples |= sequences is not None
-            for (row, epoch, _), turn in zip(found, turns, strict=True):
+            for (row, _, _), turn in zip(found, turns, strict=True):
                 if sequences is not None:
                     pieces[row] = sequences.examples(turn, schedule.bos) if turn < count else []
-                elif count > slots or (count == slots and schedule.spares_files):
+                elif count >= slots:
                     pieces[row] = [
                         self._window(part, split.locate(turn * context, (turn + 1) * context + 1), schedule.bos)
                     ]
                 elif targets >= 1:
-                    start, stop = _slot_range(turn, slots, epoch, targets, context)
+                    start, stop = turn * targets // slots, (turn + 1) * targets // slots
                     pieces[row] = [self._window(part, split.locate(start, stop + 1), schedule.bos)]
         batch = batch_of(pieces, self.schedule.context + 1, has_examples=has_examples)
         if self._rehearsal is not None:
@@ -370,8 +356,6 @@ class ShardSamples:
                 streams += [self._read(part, excerpt) for excerpt in self._split(schedule, part, length).held_out]
             else:
                 rows += [sequences.examples(number, schedule.bos) for number in sequences.validation]
-        if schedule.interleaving is None:  # Older runs let a window run on into the text of the next part.
-            streams = [np.concatenate(streams)]
         if not rows and not any((tokens[1:] < NO_LOSS).any() for tokens in streams):
             raise DataError("the validation data has no token to score; give more data, or some with --val-data")
         windows = [
@@ -388,7 +372,7 @@ class ShardSamples:
             if magic == HELD_OUT_MAGIC:
                 held_out = held_out_rows(length, tokens)
                 return Split([range(held_out.start)], [held_out])
-        return split_text(schedule, part, length)
+        return _split_text(schedule, part, length)
 
     def _window(self, part: Part, stretches: list[range], bos: int | None) -> Packed:
         return with_bos(np.concatenate([self._read(part, positions) for positions in stretches]), bos)
@@ -414,20 +398,12 @@ class ShardSamples:
             yield file
 
 
-def split_text(schedule: Schedule, part: Part, length: int) -> Split:
+def _split_text(schedule: Schedule, part: Part, length: int) -> Split:
     """Return the training and the validation tokens of a part of plain text in which the index names nothing."""
     held_out = schedule.held_out(part, length)
-    if part in schedule.validation and length > 2 and schedule.interleaving is not None:
+    if part in schedule.validation and length > 2:
         return Split.evenly(length, len(held_out), -(-PLACES // len(schedule.validation)))
     return Split([range(held_out.start)], [held_out])
-
-
-def _slot_range(slot: int, slots: int, epoch: int, targets: int, context: int) -> tuple[int, int]:
-    """Return the first and last token of a slot in a part that has at most as many full sequences as slots."""
-    if (spare := targets - slots * context) >= 0:  # Shift the grid in each epoch, so that the rest is used too.
-        start = slot * context + epoch * 7919 % (spare + 1)
-        return start, start + context
-    return slot * targets // slots, (slot + 1) * targets // slots
 
 
 def _by_width(rows: Sequence[list[Packed]], *, has_examples: bool) -> list[Batch]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import shlex
 from collections.abc import Collection, Sequence
@@ -11,15 +12,18 @@ from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import several
-from atoll.protocol.sync.file_list import local_paths, parse_index, parse_text_list, portable_name
+from atoll.protocol.sync.file_list import ListedFile, local_paths, parse_index, parse_text_list, portable_name
 
 from .candidates import Candidate
-from .conversion.store import CHAT_EXPORT, is_converted_name, kind_of
+from .conversion.output import Unreadable
+from .conversion.store import CHAT_EXPORT, convert, is_converted_name, kind_of
+from .converted_files import has_content, original_names
 from .export_files import path_ends, rest_by_names, rest_of_exports
 from .own_files import listing
 from .selection import local_candidates
 
-_MAIL = re.compile(r"(?i)(\.eml(\.txt)?|(^|[/.])mbox(\.jsonl)?)$")
+_RAW_MAIL = re.compile(r"(?i)(\.eml|(^|[/.])mbox)$")
+_CONVERTED_MAIL = re.compile(r"(?i)(\.eml\.txt|(^|[/.])mbox\.jsonl)$")
 
 
 def refuse_exports(root: Path, names: Collection[str]) -> None:
@@ -40,19 +44,44 @@ def export_warnings(config: DataConfig, pinned: bytes | None) -> list[str]:
     """Return warnings on what a run shares of mail and chat exports, and a new one would not. ``pinned`` lists it."""
     if pinned is None or config.source not in ("files", "text"):
         return []
-    names = list(parse_text_list(pinned)) if config.source == "text" else [file.name for file in parse_index(pinned)]
-    return _mail_warnings(config, names) + _chat_warnings(config, names)
+    files = parse_index(pinned) if config.source == "files" else []
+    names = list(parse_text_list(pinned)) if config.source == "text" else [file.name for file in files]
+    return _mail_warnings(config, names, files) + _chat_warnings(config, names)
 
 
-def _mail_warnings(config: DataConfig, names: Sequence[str]) -> list[str]:
-    mail = [name for name in names if _MAIL.search(name)]
-    if not mail or config.has_fourth_converters:
+def _mail_warnings(config: DataConfig, names: Sequence[str], files: Sequence[ListedFile]) -> list[str]:
+    converted = [file for file in files if _CONVERTED_MAIL.search(file.name)]
+    mail = [name for name in names if _RAW_MAIL.search(name)] + _converted_otherwise(config, converted)
+    if not mail:
         return []
     return [
         f"this run may share spam, deleted mail, drafts, forwarded mail and private links from {listing(mail)}; "
-        f"everybody who can join the run can download them; read what is shared with `{_saving_command(config)}`, and "
-        "start a new run with protocol 12, which leaves them out"
+        "everybody who can join the run can download them; a new run leaves them out"
     ]
+
+
+def _converted_otherwise(config: DataConfig, mail: Sequence[ListedFile]) -> list[str]:
+    """Return the names of the pinned mail whose original is on this machine, and gives another text today.
+
+    An upgraded run keeps the text that was stored for it, and nothing records which converter has made that.
+    """
+    if not mail:
+        return []
+    names = {original_names(file.name)[0] for file in mail}
+    texts: dict[str, list[Path]] = {}  # Today's results, by the name of their original.
+    with contextlib.suppress(DataError):  # The data is not on this machine.
+        for candidate in local_candidates(local_paths(config.path), local_paths(config.val_path)):
+            name = candidate.name.rpartition("/")[2]
+            if name in names and candidate.path and (kind := kind_of(candidate.path)):
+                results = texts.setdefault(name, [])
+                with contextlib.suppress(Unreadable):  # Spam, for example, gives no text.
+                    results += convert(candidate.path, kind).parts.values()
+
+    def differs(file: ListedFile) -> bool:
+        results = texts.get(original_names(file.name)[0])
+        return results is not None and not any(has_content(path, file) for path in results)
+
+    return [file.name for file in mail if differs(file)]
 
 
 def conversion_notes(config: DataConfig, pinned: bytes | None) -> list[str]:
@@ -71,10 +100,6 @@ def _saving_command(config: DataConfig) -> str:
     for path in local_paths(config.val_path):
         words += ["--val-data", str(path)]
     settings = {"text_field": config.text_field, "columns": config.columns, "scripts": config.scripts and "true"}
-    if not config.has_second_converters:
-        settings["sampling"] = "2"
-    elif not config.has_fourth_converters:
-        settings["converters"] = str(config.converters or 2)
     for key, value in settings.items():
         if value:
             words += ["--set", f"data.{key}={value}"]

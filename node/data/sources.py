@@ -74,8 +74,6 @@ def survey_sources(
     """Survey each source as if it were a run's only data, and join the results. Raises as the surveys do."""
     paths = split_paths(config.path)
     weights = parse_weights(config.weights) if config.weights else []
-    if not config.reader:
-        raise DataError("several Hub data sets, or one with local files, need protocol 5; download them instead")
     if config.revision:
         raise DataError("data.revision does not say which source it means; write hf://OWNER/NAME@REVISION")
     if weights and len(weights) != len(paths):

@@ -1,4 +1,4 @@
-"""Chooses the rows and excerpts that a run with ``data.sampling = 3`` holds out. No file loses more than a tenth.
+"""Chooses the rows and excerpts that a run holds out. No file loses more than a tenth.
 
 Many files with one example each count as the rows of one table, so some of those are held out whole.
 Signing makes the choice and records it in the index, so nodes only look up digests. docs/spec/samples.md specifies it.

@@ -83,7 +83,7 @@ class Survey:
     trains_all: bool = False
     """Whether all that is taken from the training data for validation is trained too."""
     held_out_text: int = 0
-    """The tokens that a run with ``data.sampling = 3`` holds out of anything but examples."""
+    """The tokens that are held out of anything but examples."""
 
     @property
     def is_plain_text(self) -> bool:
@@ -161,7 +161,17 @@ def survey_local(
     Raises:
         DataError: There is no usable data, or it does not fit the tokenizer.
     """
-    selection = select_local(config, adjust, on_progress)
+    return survey_selection(select_local(config, adjust, on_progress), config, tokenizer, on_progress, overlap)
+
+
+def survey_selection(
+    selection: Selection,
+    config: DataConfig,
+    tokenizer: Tokenizer | None,
+    on_progress: OnProgress = lambda done, total: None,
+    overlap: Overlap | None = None,
+) -> Survey:
+    """Do :func:`survey_local` for files that are chosen already, with their splits and columns."""
     paths = [Path(str(file.path)) for file in selection.files]
     total = sum(file.size for file in selection.files)
     size, done = shard_size(total), 0
@@ -177,9 +187,7 @@ def survey_local(
     if overlap is None and train_files < len(files):
         overlap = Overlap()
     survey = Survey(selection, Index(1, files, []), documents, report=Report(notes=selection.notes), overlap=overlap)
-    repeats = None
-    if config.keeps_copies_together and train_files == len(files):
-        repeats = Repeats(keeps_rows_apart=True, spares_files=config.spares_files)
+    repeats = Repeats(keeps_rows_apart=True) if train_files == len(files) else None
 
     def read(members: list[Member]) -> Iterator[Chunk]:
         nonlocal done

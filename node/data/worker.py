@@ -24,9 +24,8 @@ from atoll.protocol.base.errors import AtollError
 from . import hub
 from .cache import ShardCache, disk_errors
 from .formats.report import Report
-from .formats.streams import Source
 from .index import Index
-from .pinning import old_faults, open_index, recipe_of, watching
+from .pinning import open_index, recipe_of, watching
 from .schedule import Part
 from .shards import ShardReader, ShardTokenizer
 from .tokens.tokenizer import load_tokenizer
@@ -56,7 +55,7 @@ class Reply(msgspec.Struct, omit_defaults=True):
     sequences: int | None = None
     """The number of training sequences, if the part has examples."""
     warnings: list[str] = []
-    """What is unused, left out or truncated, and the faults of an older manifest."""
+    """What is unused, left out or truncated."""
 
 
 def main() -> None:
@@ -80,7 +79,7 @@ def main() -> None:
         try:
             if shards is None:
                 with watching(on_progress, lambda survey: warnings.extend(survey.warnings)):
-                    shards = _open(msgspec.json.decode(line, type=Setup), warnings)
+                    shards = _open(msgspec.json.decode(line, type=Setup))
                 parent.send(Reply(warnings=warnings))
             else:
                 parent.send(_prepare(shards, msgspec.json.decode(line, type=Part), warnings))
@@ -89,7 +88,7 @@ def main() -> None:
             parent.send(Reply(error=report(error)))
 
 
-def _open(setup: Setup, warnings: list[str]) -> ShardReader:
+def _open(setup: Setup) -> ShardReader:
     config, cache = DataConfig.from_table(setup.data), ShardCache(Path(setup.cache))
     if setup.is_fetching:
         is_local = config.source != "hub" and config.path is not None
@@ -103,19 +102,7 @@ def _open(setup: Setup, warnings: list[str]) -> ShardReader:
         cache.write_paths(paths)
     if not any(cache.shards.iterdir()):
         hub.check_sources(config, index)
-    shards = ShardTokenizer(config, index, paths, cache, tokenizer, setup.context)
-
-    def check_first(source: Source) -> None:
-        if source.is_first:
-            warnings.extend(old_faults(config, tokenizer, index, [source]))
-            shards.on_source = lambda source: None
-
-    local_names = [file.name for file in index.files if file.origin is None]
-    local_sources = list(map(Source, local_names, paths or ()))
-    warnings += old_faults(config, tokenizer, index, local_sources)
-    if paths is None and not warnings and not config.keeps_copies_together:  # The rest shows only in the files.
-        shards.on_source = check_first
-    return shards
+    return ShardTokenizer(config, index, paths, cache, tokenizer, setup.context)
 
 
 def _prepare(shards: ShardReader, part: Part, warnings: list[str]) -> Reply:

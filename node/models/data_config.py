@@ -18,16 +18,12 @@ from atoll.protocol.sync.locations import located
 from .table import Table, validated
 
 SHARDED = ("files", "hub", "private")
-"""The sources that are read shard by shard. They need protocol version 2."""
+"""The sources that are read shard by shard."""
 COLUMN_ROLES = (
     "text", "messages", "prompt", "completion", "instruction", "input", "output", "reasoning", "system", "history",
     "tools", "chosen", "rejected", "label", "input_ids", "segments", "choices", "index", "number",
 )  # fmt: skip
 """What a column can be used as."""
-NEWEST_READER = 5
-"""The ``data.reader`` of a new run."""
-NEWEST_CONVERTERS = 4
-"""The ``data.converters`` of a new run that has files which they read differently."""
 MIX_MB = 1000
 """The default ``data.mix_mb``. Unpacked, so many megabytes of files fit into a node's default cache."""
 MAX_TEMPLATE = 1 << 15
@@ -35,7 +31,10 @@ MAX_TEMPLATE = 1 << 15
 MAX_SYSTEM_PROMPT = 1 << 14
 MAX_SOURCES = 64
 MAX_REHEARSAL = 0.75
-_OF_SHARDS = ("val_path", "val_tokens", "text_field", "columns", "epoch_units", "rehearsal", "hold_out")
+_OF_SHARDS = (
+    "val_path", "val_tokens", "text_field", "columns", "epoch_units", "rehearsal", "hold_out", "scripts",
+    "tokens_per_byte",
+)  # fmt: skip
 _POSITION = r"[0-9a-f]{12}:[0-9]{1,18}( [0-9]{1,18}\+[1-9][0-9]{0,17})*"
 _WEIGHT = r"([0-9]{1,15}\.?|[0-9]{0,15}\.[0-9]{1,20})(e-?[0-9])?"
 
@@ -133,28 +132,6 @@ class DataConfig(Table):
     """Whether a source can spare no validation data, so that this is trained too. Signing computes it. It is only
     used in the model card."""
 
-    # TEMPORARY
-    @model_validator(mode="before")
-    @classmethod
-    def _temporary(cls, table: Any) -> Any:
-        return {key: value for key, value in table.items() if f"data.{key}" not in RETIRED}
-
-    @property
-    def examples(self) -> bool:
-        return True
-
-    @property
-    def reader(self) -> int | None:
-        return 5 if self.is_sharded else None
-
-    @property
-    def sampling(self) -> int:
-        return 1 if self.source == "stdlib" else 3
-
-    @property
-    def converters(self) -> int | None:
-        return None if self.source == "stdlib" else 4
-
     @field_validator("columns")
     @classmethod
     def _readable(cls, columns: str | None) -> str | None:
@@ -170,35 +147,18 @@ class DataConfig(Table):
         for name in _OF_SHARDS:
             if getattr(self, name) is not None and not self.is_sharded:
                 raise ValueError(f'{name} does not apply to source = "{self.source}"; write source = "files"')
-        if self.source != "hub":
-            # With a reader, Hub data sets may be among the paths of source = "files".
-            hub_fields = ("revision",) if self.reader else ("revision", "tokens_per_byte")
-            for name in hub_fields:
-                if getattr(self, name) is not None:
-                    raise ValueError(f'{name} is only for source = "hub"; remove it')
-        for name in ("columns", "loss_on", "chat_template", "packing", "overlong", "reader", "rehearsal", "hold_out"):
-            if getattr(self, name) is not None and not self.examples:
-                raise ValueError(f"{name} needs examples = true and protocol = 4; set them, or remove it")
+        if self.revision is not None and self.source != "hub":
+            raise ValueError('revision is only for source = "hub"; remove it')
         paths = f"{self.path or ''}|{self.val_path or ''}"
         has_local_path = re.search(r"(^|\|)\s*(?!hf://)[^\s|]", paths) is not None
         if self.source == "hub" and has_local_path:
             raise ValueError('source = "hub" takes only hf://OWNER/NAME; with local paths, write source = "files"')
         for name in ("weights", "positions"):
-            if getattr(self, name) is not None and (not self.reader or self.source == "private"):
-                raise ValueError(f"{name} needs files or Hub data, a reader and protocol 5; set them, or remove it")
-        if self.scripts is not None and (self.reader or 0) < 4:
-            raise ValueError("scripts needs files or Hub data, reader = 4 and protocol = 7; set them, or remove it")
-        if self.spares_files and self.is_sharded and not self.keeps_copies_together:
-            raise ValueError("sampling = 3 needs examples = true and reader = 4; set them, or write sampling = 2")
-        if self.converters is not None and not self.spares_files:
-            raise ValueError("converters needs sampling = 3 and protocol = 11; set them, or remove it")
-        if self.mix_mb is not None and not self.is_spread:
-            raise ValueError("mix_mb needs sampling = 2 and protocol = 8; set them, or remove it")
+            if getattr(self, name) is not None and self.source not in ("files", "hub"):
+                raise ValueError(f'{name} needs source = "files" or "hub"; change the source, or remove it')
         sources = 1 if self.weights is None else len(parse_weights(self.weights)) + 1  # The last is for validation.
         for number in range(sources):
-            roles = parse_columns(self.of_source(number).columns or "text=")
-            if roles.keys() & {"choices", "index", "number"} and not self.has_third_reader:
-                raise ValueError("the roles choices, index and number need reader = 3 and protocol = 6")
+            parse_columns(self.of_source(number).columns or "text=")
         if self.weights and (self.columns or "").count("|") >= sources:
             raise ValueError("columns has too many entries; give one for each source, and one for the validation data")
         if self.columns is not None and self.text_field is not None:
@@ -221,56 +181,9 @@ class DataConfig(Table):
         return self.packing == "best-fit"
 
     @property
-    def has_third_reader(self) -> bool:
-        """Whether choices and nested answers are read, and a card's patterns mean what they do to ``load_dataset``."""
-        return (self.reader or 0) >= 3
-
-    @property
-    def keeps_copies_together(self) -> bool:
-        """Whether all copies of a row are on one side of the automatic validation split."""
-        return (self.reader or 0) >= 4
-
-    @property
-    def treats_unknown_as_text(self) -> bool:
-        """Whether the masks of a conversation count the tokenizer's unknown token as text, and not as a marker."""
-        return (self.reader or 0) >= 4
-
-    @property
-    def drops_blank_answers(self) -> bool:
-        """Whether a row is left out if one of its answers is only white space."""
-        return (self.reader or 0) >= 5
-
-    @property
-    def is_spread(self) -> bool:
-        """Whether samples and validation data are drawn from the whole corpus, and plain text starts with BOS."""
-        return (self.sampling or 1) >= 2
-
-    @property
-    def spares_files(self) -> bool:
-        """Whether validation takes at most a tenth of any file, and an epoch has all the rest."""
-        return (self.sampling or 1) >= 3
-
-    @property
-    def has_second_converters(self) -> bool:
-        """Whether converted files keep what their formatting says, and sheets lose the cells that are not read."""
-        return (self.sampling or 1) >= 3
-
-    @property
-    def has_third_converters(self) -> bool:
-        """Whether the converters are newer than those of 0.9.0. Private data pins no text, so it need not ask."""
-        if self.converters is None:
-            return self.source == "private" and self.has_second_converters
-        return self.converters >= 3
-
-    @property
-    def has_fourth_converters(self) -> bool:
-        """Whether the converters are newer than those of 0.10.0."""
-        return self.has_third_converters and self.converters != 3
-
-    @property
-    def mix_bytes(self) -> int | None:
-        """The most bytes of a source's files that are mixed at once, or None if the run reads one after another."""
-        return (self.mix_mb or MIX_MB) * 1_000_000 if self.is_spread else None
+    def mix_bytes(self) -> int:
+        """The most bytes of a source's files that are mixed at once."""
+        return (self.mix_mb or MIX_MB) * 1_000_000
 
     def of_source(self, number: int) -> DataConfig:
         """Return the settings with which a source is read. With weights, | separates the ``columns`` of each."""
@@ -282,9 +195,9 @@ class DataConfig(Table):
 
     @classmethod
     def from_table(cls, table: Mapping[str, Any]) -> DataConfig:
-        """Validate the ``[data]`` table of a manifest.
+        """Validate the ``[data]`` table of a manifest. That of a stored run or export may have retired keys.
 
         Raises:
             ManifestError: A key is unknown or a value is invalid.
         """
-        return validated(cls, table, "data")
+        return validated(cls, {key: value for key, value in table.items() if f"data.{key}" not in RETIRED}, "data")

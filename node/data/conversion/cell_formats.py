@@ -9,8 +9,6 @@ from decimal import ROUND_HALF_UP, Context, Decimal
 from fractions import Fraction
 from itertools import pairwise
 
-from .output import FORMER, VERSION
-
 _MONTHS = (
     "January", "February", "March", "April", "May", "June", "July", "August", "September", "October", "November",
     "December",
@@ -33,7 +31,7 @@ _ROUNDING = Context(prec=400, rounding=ROUND_HALF_UP)
 _DAY_ZERO = datetime(1899, 12, 30)
 
 
-def shown(value: object, number_format: str | None, version: int = VERSION) -> str:
+def shown(value: object, number_format: str | None) -> str:
     """Return the text of a cell, given the value and the format that openpyxl has read."""
     if isinstance(value, str):
         return _unescaped(value)
@@ -43,9 +41,7 @@ def shown(value: object, number_format: str | None, version: int = VERSION) -> s
     sections = _sections(_OF_THE_READER.get(number_format, number_format))
     if isinstance(value, int | float):
         number = Decimal(f"{value:.15g}")  # Spreadsheets keep 15 digits.
-        if version == FORMER and any(re.search(r"\[[<>=]|[?#]/", section) for section in sections):
-            return _general(number)
-        return _number(number, sections, version)
+        return _number(number, sections)
     if isinstance(value, timedelta):
         return _moment(_DAY_ZERO + value, sections[0]) if value >= timedelta() else f"-{shown(-value, number_format)}"
     if isinstance(value, time):
@@ -160,7 +156,7 @@ def _fraction(value: Decimal, tokens: list[str]) -> str | None:
     return f"{before}{text}{after}".strip()
 
 
-def _number(value: Decimal, sections: list[str], version: int) -> str:
+def _number(value: Decimal, sections: list[str]) -> str:
     if not value.is_finite():
         return _general(value)
     section, sign = _section_for(value, sections)
@@ -175,7 +171,7 @@ def _number(value: Decimal, sections: list[str], version: int) -> str:
 
     start = places[0] - 1 if tokens[places[0] - 1 : places[0]] == ["."] else places[0]
     end = places[-1] + 1
-    pattern = tokens[start:end] if version == FORMER else _with_forced_places(tokens[start:end])
+    pattern = _with_forced_places(tokens[start:end])
     value *= 100 ** tokens.count("%")
     while tokens[end : end + 1] == [","]:  # Each comma after the digits divides by 1000.
         value /= 1000

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import codecs
 import contextlib
-import email.policy
 import itertools
 import re
 from email.errors import HeaderParseError
@@ -15,9 +14,8 @@ from atoll.protocol.base.printable import printable
 
 from ..formats.streams import HEAD, detect_encoding
 from .notation import UNKNOWN
-from .output import THIRD, VERSION, Unreadable
+from .output import Unreadable
 
-_STATED = re.compile(rb"""<(?:meta\s[^<>]{0,200}?charset|\?xml\s[^<>]{0,40}?encoding)\s*=\s*["']?([\w:.-]+)""", re.I)
 _SUPERSETS = {
     "ascii": "cp1252", "iso8859-1": "cp1252", "iso8859-9": "cp1254", "tis-620": "cp874", "gb2312": "gb18030",
     "gbk": "gb18030", "shift_jis": "cp932", "euc_kr": "cp949", "big5": "cp950",
@@ -48,8 +46,7 @@ _MIN_EVIDENCE = 4
 class Decoder:
     """Decodes the texts of one file as a browser does, and notes the encodings that it had to guess."""
 
-    def __init__(self, version: int = VERSION) -> None:
-        self._is_third = version == THIRD
+    def __init__(self) -> None:
         self._guessed: set[str] = set()
 
     def page(self, content: bytes) -> str:
@@ -68,8 +65,6 @@ class Decoder:
         stored = next((value for key, value in message.raw_items() if key.lower() == name), "")
         charset = next(filter(None, message.get_charsets()), None)
         text = " ".join(self.text(stored[:longest].encode(errors="surrogateescape"), charset).split())
-        if self._is_third:
-            return " ".join(str(email.policy.default.header_factory("subject", text)).split())
         return " ".join(re.sub(r"(?: ?=\?[^? ]+\?[bBqQ]\?[^?]*\?=)+", self._encoded_words, text).split())
 
     def _encoded_words(self, words: re.Match[str]) -> str:
@@ -84,15 +79,14 @@ class Decoder:
         found = detect_encoding(content[:HEAD])
         if found is None:
             raise Unreadable("it holds binary data instead of text; save it again")
-        codec = _codec(stated) if self._is_third else _browsers_codec(stated, content)
+        codec = _browsers_codec(stated, content)
         if found not in ("utf-8", "legacy"):
             codec = found
         elif not (content.isascii() and codec.startswith(("iso2022", "utf-7", "hz"))):
             with contextlib.suppress(UnicodeDecodeError):  # Text in another encoding is hardly ever valid UTF-8.
                 return content.decode()
-        text = content.decode(codec, "replace") if self._is_third else _as_in_browsers(content, codec)
-        may_guess = not self._is_third and stated is None
-        if may_guess and _is_garbled(text) and (guess := _guess(content)):
+        text = _as_in_browsers(content, codec)
+        if stated is None and _is_garbled(text) and (guess := _guess(content)):
             self._guessed.add(guess)
             text = _as_in_browsers(content, guess)
         if _is_garbled(text):
@@ -110,9 +104,6 @@ class Decoder:
 
     def _stated_in(self, content: bytes) -> str | None:
         """Return the encoding that the head of a web page names."""
-        if self._is_third:
-            found = _STATED.search(content[:HEAD])
-            return found[1].decode() if found else None
         import webencodings
 
         for tag in _DECLARING_TAG.findall(_NO_DECLARATION.sub(b"", content[:HEAD])):

@@ -17,12 +17,9 @@ from ..formats.rows import json_rows
 from ..formats.streams import Source, detect_encoding, head_of
 from ..secret_files import secret_in
 from .chatgpt_marks import CODE, without_fences, without_marks
-from .output import FORMER, SECOND, VERSION, Output, Unreadable
+from .output import Output, Unreadable
 
 _KEYS = ("mapping", "chat_messages")
-_CITATION = re.compile(r" ?(\ue200(?!entity)[^\ue200\ue201]*\ue201|【[^【】†]*†[^【】]*】)|[\ue203\ue204\ue206]")
-_ENTITY = re.compile(r'\ue200entity\ue202\["[^"]*", ?"([^"]*)"[^\ue200\ue201]*\ue201')
-"""ChatGPT's marks for a source, and for a name that it shows as a link. Later versions know more of them."""
 _PLACEHOLDER = re.compile(r"```\nThis block is not supported on your current device yet\.\n```\n?")
 _THOUGHT = r"<antThinking>((?!<antThinking>).)*?</antThinking>\s*"
 _STOPPED_THOUGHT = r"^<antThinking>((?!\n\n|<antThinking>).)*\Z"
@@ -77,19 +74,19 @@ def is_chat_export(source: Source) -> bool:
     return False
 
 
-def convert_chats(path: Path, version: int = VERSION) -> Output:
+def convert_chats(path: Path) -> Output:
     """Return JSON Lines with the current branch of each conversation."""
     output = Output()
-    output.parts[""] = _lines(Source(path.name, path), output.losses, version)
+    output.parts[""] = _lines(Source(path.name, path), output.losses)
     return output
 
 
-def _lines(source: Source, losses: list[str], version: int) -> Iterator[str]:
+def _lines(source: Source, losses: list[str]) -> Iterator[str]:
     faults: Counter[str] = Counter()
     is_empty = True
     for row in json_rows(source, _KEYS):
         try:
-            turns = _chatgpt_turns(row, version) if "mapping" in row else _claude_turns(row, version, faults)
+            turns = _chatgpt_turns(row) if "mapping" in row else _claude_turns(row, faults)
             messages = _messages(turns, faults)
         except (AttributeError, KeyError, TypeError):
             faults["left out for an unknown structure"] += 1
@@ -140,13 +137,8 @@ def _branch(nodes: Mapping[Any, Row], leaf: Any, parent_key: str) -> list[Row]:
     return list(branch.values())[::-1]
 
 
-def _chatgpt_turns(row: Row, version: int) -> Iterator[_Turn]:
-    if version > SECOND:
-        return map(_chatgpt_turn, _continued(_chatgpt_messages(row, version)))
-    return (
-        _Turn(message.role, _CITATION.sub("", _ENTITY.sub(r"\1", message.text)), message.has_file)
-        for message in _chatgpt_messages(row, version)
-    )
+def _chatgpt_turns(row: Row) -> Iterator[_Turn]:
+    return map(_chatgpt_turn, _continued(_chatgpt_messages(row)))
 
 
 def _chatgpt_turn(message: _Message) -> _Turn:
@@ -173,13 +165,13 @@ def _continued(messages: Iterator[_Message]) -> Iterator[_Message]:
         yield last
 
 
-def _chatgpt_messages(row: Row, version: int) -> Iterator[_Message]:
+def _chatgpt_messages(row: Row) -> Iterator[_Message]:
     """Yield the visible messages of the current branch."""
     nodes = row["mapping"]
     leaf = row.get("current_node")
     if leaf not in nodes:
         times = {key: (node.get("message") or {}).get("create_time") or 0 for key, node in nodes.items()}
-        parents = {node.get("parent") for node in nodes.values()} if version > SECOND else set()
+        parents = {node.get("parent") for node in nodes.values()}
         ends = [key for key in reversed(times) if key not in parents]
         leaf = max(ends, key=times.__getitem__, default=None)
     for node in _branch(nodes, leaf, "parent"):
@@ -202,7 +194,7 @@ def _chatgpt_messages(row: Row, version: int) -> Iterator[_Message]:
         yield _Message(message["author"]["role"], text, has_file, metadata, message.get("status"))
 
 
-def _claude_turns(row: Row, version: int, faults: Counter[str]) -> Iterator[_Turn]:
+def _claude_turns(row: Row, faults: Counter[str]) -> Iterator[_Turn]:
     messages = row["chat_messages"]
     if any(message.get("parent_message_uuid") for message in messages):  # Older exports have no branches.
         nodes = {message["uuid"]: message for message in messages}
@@ -210,7 +202,7 @@ def _claude_turns(row: Row, version: int, faults: Counter[str]) -> Iterator[_Tur
         if leaf not in nodes:
             leaf = max(reversed(messages), key=lambda message: message.get("created_at") or "")["uuid"]
         messages = _branch(nodes, leaf, "parent_message_uuid")
-    elif version != FORMER:
+    else:
         messages = _in_order(messages)
     has_stopped = False
     for message in messages:
@@ -221,12 +213,12 @@ def _claude_turns(row: Row, version: int, faults: Counter[str]) -> Iterator[_Tur
         is_user = message["sender"] in ("human", "user")
         has_file = is_user and len(message.get("files") or ()) > sum(map(bool, pasted))
         text = "\n\n".join(filter(None, texts))
-        if not is_user and version != FORMER:
+        if not is_user:
             if not has_stopped and any(mark["stopped"] for mark in _MARK.finditer(text)):
                 has_stopped = True
                 faults["shortened by a last paragraph that starts with <antThinking>"] += 1
             text = _MARK.sub(r"\g<code>", text)
-        is_unfinished = version > SECOND and not is_user and message.get("stop_reason") in _STOPS
+        is_unfinished = not is_user and message.get("stop_reason") in _STOPS
         yield _Turn("user" if is_user else "assistant", text, has_file, _UNFINISHED if is_unfinished else "")
 
 

@@ -13,12 +13,11 @@ from pathlib import Path
 from atoll.protocol.base.units import several
 
 from ..secret_files import MASK, without_tokens
-from . import mail_third
 from .charsets import Decoder
 from .mail_folders import is_discarded, labels_in
 from .mail_history import before_history, stand_in, without_quotes
-from .mail_masks import ADDRESS, masked
-from .output import MAX_UNPACKED, THIRD, VERSION, Output, Unreadable, check_size, read_whole, text_output
+from .mail_masks import masked
+from .output import MAX_UNPACKED, Output, Unreadable, check_size, read_whole, text_output
 from .page_text import CONCEALED, PageReader
 
 _SEPARATOR = re.compile(rb"From .{0,200}(?:\d\d:\d\d[^,]{0,20} \d{4}\b|\b[A-Z][a-z]{2}, .{0,20}\d{4} \d\d:\d\d)")
@@ -34,11 +33,11 @@ _FORWARDED = re.compile(r"(?i)\[?(?:fwd?|wg|tr|rv|enc|vb|vl|pd|doorst|转发|轉
 _REPLIED = re.compile(r"(?i)(?:re|aw|sv|antw) ?:")
 
 
-def convert_mail(path: Path, version: int = VERSION) -> Output:
+def convert_mail(path: Path) -> Output:
     """Return the text of an .eml file. Raises :class:`Unreadable`."""
-    reader = _MailReader(version)
+    reader = _MailReader()
     message = _parsed(read_whole(path))
-    if version > THIRD and reader.is_discarded(message):
+    if reader.is_discarded(message):
         raise Unreadable("it is marked as spam, deleted or a draft; to use it, copy its text into a .txt file")
     text = reader.text_of(message)
     output = text_output(text, reader.losses(), "attachments and quoted mail are not read, so save those as files")
@@ -46,14 +45,14 @@ def convert_mail(path: Path, version: int = VERSION) -> Output:
     return output
 
 
-def convert_mailbox(path: Path, version: int = VERSION) -> Output:
+def convert_mailbox(path: Path) -> Output:
     """Return a row of JSON for each message in an mbox file. Raises :class:`Unreadable`."""
-    reader = _MailReader(version)
+    reader = _MailReader()
     rows = []
     size = 0
     faults = []
     joined = []
-    for number, content in enumerate(_messages(path, version), 1):
+    for number, content in enumerate(_messages(path), 1):
         try:
             message = _parsed(content)
             start = _start_of_another(content, message)
@@ -86,7 +85,7 @@ def convert_mailbox(path: Path, version: int = VERSION) -> Output:
     return Output({"": rows}, losses, reader.labels)
 
 
-def _messages(path: Path, version: int) -> Iterator[bytes]:
+def _messages(path: Path) -> Iterator[bytes]:
     """Yield the messages of a mailbox, which may be larger than the memory."""
     message = bytearray()
     with path.open(encoding="latin-1") as file:  # It keeps every byte, and recognises every kind of line end.
@@ -94,7 +93,7 @@ def _messages(path: Path, version: int) -> Iterator[bytes]:
         while line := following:
             following = file.readline(MAX_UNPACKED).encode("latin-1")
             start = line.removeprefix(b"\xef\xbb\xbf")
-            is_bare = version > THIRD and start.startswith(b"From") and _BARE_SEPARATOR.match(start + following)
+            is_bare = start.startswith(b"From") and _BARE_SEPARATOR.match(start + following)
             if not (is_bare or _SEPARATOR.match(start)):
                 message += line[1:] if line.startswith(b">") and line.lstrip(b">").startswith(b"From ") else line
                 check_size(len(message))
@@ -142,24 +141,18 @@ def _too_deep() -> Unreadable:
 class _MailReader:
     """Reads the messages of one file, and counts what is lost and the labels of what is used."""
 
-    def __init__(self, version: int) -> None:
-        self._version = version
-        self._decoder = Decoder(version)
+    def __init__(self) -> None:
+        self._decoder = Decoder()
         self.lost: Counter[str] = Counter()
         self.labels: Counter[str] = Counter()
 
     def is_discarded(self, message: Message) -> bool:
-        if self._version == THIRD:
-            return mail_third.is_discarded(message)
         return is_discarded(message, self._labels_of(message))
 
     def text_of(self, message: Message) -> str:
         """Return the subject and the body, or nothing if the sender wrote no body."""
         attachments = self.lost["attachment"]
         whole = self._body(message, self.lost, 0)
-        if self._version == THIRD:
-            body = without_quotes(mail_third.HISTORY.split(whole, maxsplit=1)[0])
-            return mail_third.ADDRESS.sub(ADDRESS, f"{self._subject(message)}\n\n{body}").strip() if body else ""
         subject = self._subject(message)
         is_forwarded = _FORWARDED.match(subject) is not None
         is_reply = is_forwarded or "In-Reply-To" in message or _REPLIED.match(subject) is not None
@@ -178,10 +171,9 @@ class _MailReader:
         def messages(key: str) -> str:
             return several(self.lost[key], "message")
 
-        drafts = ", or among the drafts" if self._version > THIRD else ""
         losses = {
             "attachment": f"left out {several(self.lost['attachment'], 'attachment')}",
-            "discarded": f"left out {messages('discarded')} in spam or trash{drafts}",
+            "discarded": f"left out {messages('discarded')} in spam or trash, or among the drafts",
             "empty": f"left out {messages('empty')} without text of their own",
             "history": f"left out all below the head of an earlier mail in {messages('history')}",
             "unmarked": f"forwarded text may remain in {messages('unmarked')}, where nothing marks its start",
@@ -215,8 +207,7 @@ class _MailReader:
             return ""
         text = self._decoder.part(part).replace("\r\n", "\n").replace("\r", "\n")
         if kind == "text/html":
-            marks = mail_third.stand_in if self._version == THIRD else stand_in
-            reader = PageReader(self._version, stand_in=marks)
+            reader = PageReader(stand_in=stand_in)
             text = reader.read(text)
             self.lost["concealed"] += reader.has_concealed_text
             return text

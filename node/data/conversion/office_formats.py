@@ -16,7 +16,7 @@ from .charts import replace_charts
 from .notation import LOWERED, RAISED, at_level, counted_in_font, is_private
 from .office_hidden import empty, hide_beside_slide, hide_in_open_document, size_of_slides
 from .office_xml import Element, attribute, parse_part, tag_of
-from .output import THIRD, Unreadable, open_office_file
+from .output import Unreadable, open_office_file
 
 _SLIDE = re.compile(r"ppt/slides/[^/]*\.xml")
 _MANIFEST = "META-INF/manifest.xml"
@@ -27,35 +27,31 @@ MAX_ELEMENTS = 2_000_000
 _Properties = dict[str, str]
 
 
-def rewritten(path: Path, lost: Counter[str], version: int) -> bytes:
+def rewritten(path: Path, lost: Counter[str]) -> bytes:
     """Return the XML parts of a file as a new archive. Raises :class:`Unreadable`."""
     from lxml import etree
 
     result = io.BytesIO()
     with open_office_file(path) as archive, zipfile.ZipFile(result, "w") as copy:
         names = archive.namelist()
-        if version > THIRD:
-            _check_parts(archive)
-            lost["objects"] += _embedded_objects(archive)
+        _check_parts(archive)
+        lost["objects"] += _embedded_objects(archive)
         if _MANIFEST in names and parse_part(archive, _MANIFEST).find(".//{*}encryption-data") is not None:
             raise Unreadable(f"it is encrypted; save it as {path.suffix} without a password")
-        slide_size = size_of_slides(archive) if version > THIRD else None
+        slide_size = size_of_slides(archive)
         for name in dict.fromkeys(names):
             if name == "content.xml":
                 root = parse_part(archive, name)
                 sheets = [parse_part(archive, "styles.xml")] if "styles.xml" in names else []
-                if version > THIRD:
-                    hide_in_open_document(root, sheets, _Styles([*sheets, root]).of, lost)
+                hide_in_open_document(root, sheets, _Styles([*sheets, root]).of, lost)
                 _rewrite_open_document(root, _Styles([*sheets, root]), lost)
                 copy.writestr(name, etree.tostring(root))
             elif _SLIDE.fullmatch(name):
                 root = parse_part(archive, name)
-                if version > THIRD:
-                    hide_beside_slide(root, slide_size, lost)
+                hide_beside_slide(root, slide_size, lost)
                 _rewrite_slide(root, lost)
-                if version > THIRD:
-                    replace_charts(root, archive, name, lost)
-                    lost["objects"] += len(root.xpath("//*[local-name() = 'graphicData'][contains(@uri, '/ole')]"))
+                replace_charts(root, archive, name, lost)
+                lost["objects"] += len(root.xpath("//*[local-name() = 'graphicData'][contains(@uri, '/ole')]"))
                 copy.writestr(name, etree.tostring(root))
             elif name.startswith("ppt/notesSlides/"):
                 lost["notes"] += name.endswith(".xml") and _has_notes(parse_part(archive, name))

@@ -7,14 +7,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-VERSION = 5
-"""The version of runs with ``data.converters = 4``. After its release, any other result needs a new version."""
-THIRD = 4
-"""The version of release 0.10.0. Its runs have pinned its results, so each converter must still give them exactly."""
-SECOND = 3
-"""The version of release 0.9.0, of which the same holds."""
-FORMER = 2
-"""The version of release 0.8.0, of which the same holds."""
 MAX_UNPACKED = 256_000_000
 """The most bytes to which a workbook, a document or a PDF may expand, without its pictures."""
 _OCR = "if its pages are pictures, recognise their text with an OCR program"

@@ -7,11 +7,10 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from . import page_styles_third
 from .equations import from_mathml
 from .notation import LOWERED, RAISED, UNKNOWN, Span, at_level, counted_in_font, unknown_signs, written
 from .office_xml import Element
-from .output import THIRD, Unreadable, check_size
+from .output import Unreadable, check_size
 from .page_styles import PageStyles, Style, concealing, is_hidden, is_set_apart
 from .page_tree import MAX_DEPTH, MAX_TAGS, parse_page, too_deep
 from .word_lists import list_number
@@ -68,22 +67,18 @@ class PageReader:
     """Reads the pages of one file, and counts what is lost.
 
     Args:
-        version: That of the converters.
         sheets: The style sheets that the file holds outside its pages, by their addresses.
         stand_in: Returns the line that replaces an element, or None for one that is read.
     """
 
     def __init__(
         self,
-        version: int,
         sheets: Mapping[str, str] | None = None,
         stand_in: Callable[[Element], str | None] = lambda element: None,
     ) -> None:
-        self._version = version
         self._sheets = sheets or {}
         self._stand_in = stand_in
-        self._styles: PageStyles | page_styles_third.PageStyles
-        self._is_hidden = page_styles_third.is_hidden if version == THIRD else is_hidden
+        self._styles: PageStyles
         self._counts: Counter[str] = Counter()
         self._contents: dict[Element, _Content] = {}
         self._numbers: dict[Element, int] = {}
@@ -91,11 +86,8 @@ class PageReader:
 
     def read(self, html: str, location: str = "") -> str:
         """Return the text of the page with this address. Raises :class:`Unreadable`."""
-        root = parse_page(html, self._version)
-        if self._version == THIRD:
-            self._styles = page_styles_third.PageStyles(page_styles_third.sheets_of(root, location, self._sheets))
-        else:
-            self._styles = PageStyles(root, location, self._sheets)
+        root = parse_page(html)
+        self._styles = PageStyles(root, location, self._sheets)
         self._contents = _contents(root)
         self._numbers = {}
         text = re.sub(rf"(?<=\d){_GAP}++(?=\d)", " ", self._inside(root, {}, 0)).replace(_GAP, "")
@@ -160,7 +152,7 @@ class PageReader:
             return ""
         if line := self._stand_in(element):
             return f"\n{line}\n"
-        if self._version > THIRD and _is_counter(element):
+        if _is_counter(element):
             if tag in ("td", "th"):
                 return ""
             return "\n" if tag in _BLOCKS else _GAP
@@ -183,7 +175,7 @@ class PageReader:
         page = self._contents[element.getroottree().getroot()]
         prose = content.length - content.linked
         is_article = 2 * prose > page.length and (content.has_title or prose > _LONG_CELL)
-        return self._version == THIRD or not is_article
+        return not is_article
 
     def _is_left_out(self, element: Element, style: Style) -> bool:
         content = self._contents[element]
@@ -193,9 +185,9 @@ class PageReader:
         if is_main_part or "mwe-math-mathml" in element.get("class", ""):
             return False
         is_closed = element.tag == "dialog" and element.get("open") is None
-        if self._is_hidden(style):
+        if is_hidden(style):
             self._counts["hidden"] += content.length
-        return is_closed or self._is_hidden(style)
+        return is_closed or is_hidden(style)
 
     def _label(self, item: Element, style: Style) -> str:
         parent = item.getparent()
@@ -216,7 +208,7 @@ class PageReader:
         lines = [self._characters(parent.text, {})]
         for child in parent:
             own = self._style(child, style)
-            if child.tag not in ("tr", "thead", "tbody", "tfoot") or self._is_hidden(own) or depth > MAX_DEPTH:
+            if child.tag not in ("tr", "thead", "tbody", "tfoot") or is_hidden(own) or depth > MAX_DEPTH:
                 lines.append(self._element(child, style, depth + 1))
             elif child.tag == "tr":
                 lines.append(_row(self._cells(child, own, depth + 1, above), has_headings))

@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from typing import Any
 
 from .office_xml import Element
-from .output import THIRD, Unreadable
+from .output import Unreadable
 
 MAX_DEPTH = 300
 MAX_TAGS = 1_000_000
@@ -17,16 +17,14 @@ _NOT_IN_XML = re.compile("[\x00-\x08\x0b\x0e-\x1f\ufffe\uffff]")
 _NAME = re.compile(r"[a-zA-Z_][a-zA-Z0-9_:.-]*")
 
 
-def parse_page(html: str, version: int) -> Element:
+def parse_page(html: str) -> Element:
     """Return the root of a page. Nothing that it refers to is loaded. Raises :class:`Unreadable`."""
+    from selectolax.lexbor import LexborHTMLParser
+
     if html.count("<") > MAX_TAGS:
         raise Unreadable(f"it has more than {MAX_TAGS:,} tags; divide it into smaller files")
     # A browser's algorithm takes quadratic time on a deep page. libxml2 finds such a page quickly.
-    root = _with_libxml2(html)
-    if version == THIRD:
-        return root
-    from selectolax.lexbor import LexborHTMLParser
-
+    _check_depth(html)
     _check_open_formatting(html)
     return _copy(LexborHTMLParser(html.encode(errors="replace"), scripting=True).root)
 
@@ -35,16 +33,15 @@ def too_deep() -> Unreadable:
     return Unreadable(f"its elements are nested more than {MAX_DEPTH} deep; copy its text into a .txt file")
 
 
-def _with_libxml2(html: str) -> Element:
+def _check_depth(html: str) -> None:
     from lxml import etree
 
     # A browser shows what follows these end tags, and libxml2 drops it.
     html = re.sub(r"(?i)</(body|html)\s*>", "", html.replace("\0", ""))
     parser = etree.HTMLParser(encoding="utf-8", no_network=True, remove_comments=True, remove_pis=True, huge_tree=True)
-    root = etree.fromstring(html.encode(errors="replace") or b" ", parser)
+    etree.fromstring(html.encode(errors="replace") or b" ", parser)
     if any("depth" in error.message for error in parser.error_log.filter_from_fatals()):
         raise too_deep()
-    return etree.Element("html") if root is None else root
 
 
 def _check_open_formatting(html: str) -> None:

@@ -14,7 +14,7 @@ from urllib.parse import quote, unquote
 from ..formats.streams import HEAD
 from .charsets import Decoder
 from .office_xml import parse_part
-from .output import THIRD, VERSION, Output, Unreadable, check_size, read_whole, text_output
+from .output import Output, Unreadable, check_size, read_whole, text_output
 from .page_text import PageReader
 
 _NO_TEXT = "if a script fills the page, open it in a browser and save it as a complete page"
@@ -23,17 +23,17 @@ _STYLE_OR_CDATA = re.compile(r"(?s)<style\b[^<>]*+(?<!/)>.*?(?:</style|\Z)|<!\[C
 _MIME_HEADER = re.compile(rb"(?:[\w-]+:.*\n(?:[ \t].*\n)*){0,20}?(?i:content-type: *multipart/related)")
 
 
-def convert_page(path: Path, version: int = VERSION) -> Output:
+def convert_page(path: Path) -> Output:
     """Return the text of an HTML or MHTML file. Raises :class:`Unreadable`."""
     content = read_whole(path)
-    decoder = Decoder(version)
+    decoder = Decoder()
     is_named_mhtml = path.suffix.lower() in (".mht", ".mhtml") and not content[:HEAD].lstrip().startswith(b"<")
     if is_named_mhtml or _MIME_HEADER.match(content[:4096]):
         html, location, sheets = _unpacked(content, decoder)
     else:
         html, location, sheets = decoder.page(content), "", {}
-    reader = PageReader(version, sheets)
-    text = reader.read(_as_html(html, version) if path.suffix.lower() == ".xhtml" else html, location)
+    reader = PageReader(sheets)
+    text = reader.read(_as_html(html) if path.suffix.lower() == ".xhtml" else html, location)
     return text_output(text, reader.losses() + decoder.losses(), _NO_TEXT)
 
 
@@ -57,10 +57,9 @@ def _address_of(part: Message) -> str:
     return "".join(str(part.get("Content-Location", f"cid:{identifier}")).split())
 
 
-def _as_html(xhtml: str, version: int) -> str:
+def _as_html(xhtml: str) -> str:
     """Return XHTML as HTML, in which ``<title/>`` would take the rest of the page for its content."""
-    if version > THIRD:
-        xhtml = _STYLE_OR_CDATA.sub(_without_cdata, xhtml)
+    xhtml = _STYLE_OR_CDATA.sub(_without_cdata, xhtml)
     return _SELF_CLOSED.sub(r"<\1\2></\1>", xhtml)
 
 
@@ -71,7 +70,7 @@ def _without_cdata(found: re.Match[str]) -> str:
     return found[0].replace("<![CDATA[", "").replace("]]>", "")
 
 
-def convert_book(path: Path, version: int = VERSION) -> Output:
+def convert_book(path: Path) -> Output:
     """Return the chapters of an EPUB file in their reading order. Raises :class:`Unreadable`."""
     with zipfile.ZipFile(path) as archive:
         package_name = parse_part(archive, "META-INF/container.xml").find(".//{*}rootfile").get("full-path")
@@ -87,11 +86,11 @@ def convert_book(path: Path, version: int = VERSION) -> Output:
         if _encrypted(archive).intersection(chapters):
             raise Unreadable("it is encrypted (DRM); use a copy without that protection")
         check_size(sum(archive.getinfo(name).file_size for name in chapters + sheets))
-        reader = PageReader(version, {f"/{name}": archive.read(name).decode("utf-8-sig", "replace") for name in sheets})
-        decoder = Decoder(version)
+        reader = PageReader({f"/{name}": archive.read(name).decode("utf-8-sig", "replace") for name in sheets})
+        decoder = Decoder()
         texts = []
         for name in chapters:
-            texts.append(reader.read(_as_html(decoder.page(archive.read(name)), version), quote(f"/{name}")))
+            texts.append(reader.read(_as_html(decoder.page(archive.read(name))), quote(f"/{name}")))
     return text_output("\n\n".join(filter(None, texts)), reader.losses() + decoder.losses())
 
 

@@ -13,9 +13,8 @@ from typing import Any
 
 from atoll.protocol.base.units import several
 
-from . import pdf_former
 from .notation import UNKNOWN, unknown_signs
-from .output import FORMER, SECOND, VERSION, Output, Unreadable, check_size
+from .output import Output, Unreadable, check_size
 from .pdf_columns import keep_empty_cells
 from .pdf_headers import remove_headers
 from .pdf_lines import HYPHEN_AT_WRAP, LIST_ITEM, WITHOUT_SPACES, Line, read_lines
@@ -34,7 +33,7 @@ _LIGATURES = str.maketrans({"ﬀ": "ff", "ﬁ": "fi", "ﬂ": "fl", "ﬃ": "ffi",
 _pdfium_lock = threading.Lock()  # PDFium is not thread-safe, even for different documents.
 
 
-def convert_pdf(path: Path, version: int = VERSION) -> Output:
+def convert_pdf(path: Path) -> Output:
     """Return the text of a PDF with one paragraph on each line. Raises :class:`Unreadable`."""
     import pypdfium2
 
@@ -47,28 +46,18 @@ def convert_pdf(path: Path, version: int = VERSION) -> Output:
                 raise Unreadable("it is encrypted; save a copy without a password") from None
             raise
         with contextlib.closing(document):
-            pages, scanned, outside = _read_pages(document, version)
+            pages, scanned, outside = _read_pages(document)
             is_form = document.get_formtype() != pypdfium2.raw.FORMTYPE_NONE and _has_fields(document)
     if 2 * scanned > len(pages) or not any(pages):
         raise Unreadable("its pages are scanned or have no text; recognise the text with an OCR program first")
-    losses: list[str] = []
-    if version == FORMER:
-        pages = pdf_former.without_headers(pages)
-    elif version == SECOND:
-        pages, losses = remove_headers(pages)
-    else:
-        pages, losses = _with_whole_tables(pages)
-    text = "".join(_paragraphs(pages))
-    if version != FORMER:
-        text = _HYPHEN_AT_NUMBER.sub("-", text)
+    pages, losses = _with_whole_tables(pages)
+    text = _HYPHEN_AT_NUMBER.sub("-", "".join(_paragraphs(pages)))
     text = _with_whole_words(text.translate(_LIGATURES))
     unknown = len(_UNKNOWN.findall(text))
     if unknown > MAX_UNKNOWN_SHARE * len(text):
         raise Unreadable("its fonts do not say which letters they show; recognise the text with an OCR program first")
     if scanned:
         losses.append(f"{scanned} of its {len(pages)} pages are pictures, whose text is not read")
-    if version == FORMER:
-        return Output({"": [_UNKNOWN.sub("", text)]}, losses)
     if outside:
         losses.append(f"text outside the visible page is left out ({several(outside, 'character')})")
     if is_form:
@@ -122,7 +111,7 @@ def _inflated(blocks: Iterator[bytes]) -> Iterator[bytes]:
                 return
 
 
-def _read_pages(document: Any, version: int) -> tuple[list[list[Line]], int, int]:
+def _read_pages(document: Any) -> tuple[list[list[Line]], int, int]:
     """Return the lines of each page, the number of scanned pages, and that of the characters outside the pages."""
     from pypdfium2.raw import FPDF_PAGEOBJ_IMAGE
 
@@ -134,11 +123,8 @@ def _read_pages(document: Any, version: int) -> tuple[list[list[Line]], int, int
         with contextlib.closing(document[number]) as page, contextlib.closing(page.get_textpage()) as characters:
             size += characters.count_chars()
             check_size(size)
-            if version == FORMER:
-                lines = pdf_former.read_lines(characters)
-            else:
-                lines, hidden = read_lines(page, characters)
-                outside += hidden
+            lines, hidden = read_lines(page, characters)
+            outside += hidden
             if sum(len(line.text) for line in lines) < MIN_PAGE_TEXT:
                 scanned += any(True for _ in page.get_objects([FPDF_PAGEOBJ_IMAGE]))
             pages.append(lines)

@@ -13,7 +13,7 @@ from atoll.protocol.base.units import several
 
 from .notation import Span, unknown_signs, written
 from .office_formats import rewritten
-from .output import VERSION, Output, Unreadable, check_size, read_whole, text_output
+from .output import Output, Unreadable, check_size, read_whole, text_output
 from .rtf import Format, MarkReader, with_marks
 from .word_lists import list_number
 
@@ -26,7 +26,7 @@ _NUMBERINGS = {
 }  # fmt: skip
 
 
-def convert_rtf(path: Path, version: int = VERSION) -> Output:
+def convert_rtf(path: Path) -> Output:
     """Return the text of an .rtf file. Raises :class:`Unreadable`."""
     content = read_whole(path).removeprefix(b"\xef\xbb\xbf").lstrip()
     if not content.startswith(b"{\\rtf"):
@@ -34,10 +34,10 @@ def convert_rtf(path: Path, version: int = VERSION) -> Output:
     return _converted(with_marks(content), Counter())
 
 
-def convert_office_file(path: Path, version: int = VERSION) -> Output:
+def convert_office_file(path: Path) -> Output:
     """Return the text of an .odt, .odp or .pptx file. Raises :class:`Unreadable`."""
     lost: Counter[str] = Counter()
-    return _converted(rewritten(path, lost, version), lost)
+    return _converted(rewritten(path, lost), lost)
 
 
 def _converted(content: bytes, lost: Counter[str]) -> Output:

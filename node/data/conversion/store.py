@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import filecmp
 import functools
 import hashlib
 import os
@@ -15,7 +14,6 @@ from typing import NamedTuple
 import msgspec
 
 from atoll.node.hub.access import cache_home
-from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.private_files import make_private_folder
@@ -28,13 +26,15 @@ from ..formats.streams import HEAD, Source
 from ..secret_files import MASK, without_tokens
 from .chat_exports import convert_chats, is_chat_export
 from .mail import convert_mail, convert_mailbox
-from .output import FORMER, SECOND, THIRD, VERSION, Output, Unreadable
+from .output import Output, Unreadable
 from .pages import convert_book, convert_page
 from .pdf import convert_pdf
 from .rich_text import convert_office_file, convert_rtf
 from .word import convert_document
 from .workbooks import convert_workbook
 
+VERSION = 5
+"""Part of the name of each result in the cache. Raise it whenever a converter gives another text."""
 _RECORD = "record.json"
 
 
@@ -44,24 +44,20 @@ class Kind(NamedTuple):
     name: str
     suffix: str
     """What is added to the name of the original to name the result."""
-    read: Callable[[Path, int], Output]
-    since: int = FORMER
-    """The first version that converts this kind. A run with an earlier one reads such files as they are."""
-    revised: int = VERSION
-    """The last version that has changed the results."""
+    read: Callable[[Path], Output]
 
 
-WORKBOOK = Kind("workbook", ".csv", convert_workbook, revised=SECOND)
-DOCUMENT = Kind("Word document", ".txt", convert_document, revised=SECOND)
-PDF = Kind("PDF", ".txt", convert_pdf, revised=THIRD)
-CHAT_EXPORT = Kind("chat export", ".jsonl", convert_chats, revised=THIRD)
-PAGE = Kind("web page", ".txt", convert_page, since=THIRD)
-MAIL = Kind("mail", ".txt", convert_mail, since=THIRD)
-MAILBOX = Kind("mailbox", ".jsonl", convert_mailbox, since=THIRD)
-RTF = Kind("RTF document", ".txt", convert_rtf, since=THIRD, revised=THIRD)
-OPEN_DOCUMENT = Kind("OpenDocument text", ".txt", convert_office_file, since=THIRD)
-SLIDES = Kind("presentation", ".txt", convert_office_file, since=THIRD)
-BOOK = Kind("EPUB book", ".txt", convert_book, since=THIRD)
+WORKBOOK = Kind("workbook", ".csv", convert_workbook)
+DOCUMENT = Kind("Word document", ".txt", convert_document)
+PDF = Kind("PDF", ".txt", convert_pdf)
+CHAT_EXPORT = Kind("chat export", ".jsonl", convert_chats)
+PAGE = Kind("web page", ".txt", convert_page)
+MAIL = Kind("mail", ".txt", convert_mail)
+MAILBOX = Kind("mailbox", ".jsonl", convert_mailbox)
+RTF = Kind("RTF document", ".txt", convert_rtf)
+OPEN_DOCUMENT = Kind("OpenDocument text", ".txt", convert_office_file)
+SLIDES = Kind("presentation", ".txt", convert_office_file)
+BOOK = Kind("EPUB book", ".txt", convert_book)
 _BY_SUFFIX = {
     ".xlsx": WORKBOOK, ".xlsm": WORKBOOK, ".docx": DOCUMENT, ".docm": DOCUMENT, ".pdf": PDF, ".html": PAGE,
     ".htm": PAGE, ".xhtml": PAGE, ".mhtml": PAGE, ".mht": PAGE, ".eml": MAIL, ".mbox": MAILBOX, ".rtf": RTF,
@@ -84,14 +80,13 @@ class Conversion(NamedTuple):
     labels: dict[str, int]
 
 
-def kind_of(path: Path, version: int = VERSION) -> Kind | None:
-    """Return how ``version`` converts a file, or None if it is read as it is."""
+def kind_of(path: Path) -> Kind | None:
+    """Return how a file is converted, or None if it is read as it is."""
     if format_of(path.name) == "json":
         with contextlib.suppress(DataError):  # Reading it as a table reports the fault.
             return CHAT_EXPORT if is_chat_export(Source(path.name, path)) else None
     is_of_apple_mail = path.name == "mbox"  # It exports a folder Inbox.mbox with this file.
-    kind = MAILBOX if is_of_apple_mail else _BY_SUFFIX.get(path.suffix.lower())
-    return kind if kind and kind.since <= version else None
+    return MAILBOX if is_of_apple_mail else _BY_SUFFIX.get(path.suffix.lower())
 
 
 def is_converted_name(name: str) -> bool:
@@ -104,47 +99,20 @@ def is_converted_name(name: str) -> bool:
     return any(kind is not None and kind.suffix == path.suffix for kind in kinds)
 
 
-def is_revised_after(path: Path, version: int) -> bool:
-    """Return whether a later version than ``version`` may give a file another text."""
-    kind = kind_of(path)
-    return kind is not None and kind.revised > version
-
-
-def version_for(config: DataConfig) -> int:
-    """Return the version of the converters for a run."""
-    if config.has_fourth_converters:
-        return VERSION
-    if config.has_third_converters:
-        return THIRD
-    return SECOND if config.has_second_converters else FORMER
-
-
-def convert(path: Path, kind: Kind, version: int = VERSION) -> Conversion:
+def convert(path: Path, kind: Kind) -> Conversion:
     """Return the plain form of a file.
 
     Raises:
         Unreadable: The file is damaged, encrypted, too large or has no text.
         DataError: The file cannot be read, or the cache cannot be written.
     """
-    version = min(version, kind.revised)
     status = path.stat()
     digest = _digest(path, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
-    # The same bytes may be a mail or a saved page, so the suffix of a newer kind's original is part of the name.
-    reading = path.suffix.lower() if kind.since > FORMER else ""
-    folder = cache_home() / "converted" / f"{digest}-{version}{reading}{kind.suffix}"
-    record = _stored(folder) or _write(path, kind, version, folder)
+    # The same bytes may be a mail or a saved page, so the suffix of the original is part of the name.
+    folder = cache_home() / "converted" / f"{digest}-{VERSION}{path.suffix.lower()}{kind.suffix}"
+    record = _stored(folder) or _write(path, kind, folder)
     parts = {name: folder / str(number) for number, name in enumerate(record.sizes)}
     return Conversion(parts, record.losses, record.labels)
-
-
-def has_newer_text(path: Path, kind: Kind, version: int) -> bool:
-    """Return whether the newest converter gives a file another text than ``version``, which can convert it."""
-    if kind.revised <= version:
-        return False
-    with contextlib.suppress(Unreadable):
-        older, newer = (convert(path, kind, each).parts.values() for each in (version, VERSION))
-        return not all(filecmp.cmp(*pair, shallow=False) for pair in zip(older, newer, strict=False))
-    return True
 
 
 @functools.lru_cache(maxsize=1 << 16)
@@ -160,9 +128,9 @@ def _stored(folder: Path) -> _Record | None:
     return None
 
 
-def _write(path: Path, kind: Kind, version: int, folder: Path) -> _Record:
-    output = _read(path, kind, version)
-    if version != FORMER and kind not in (CHAT_EXPORT, MAILBOX):  # These look for secrets before they write JSON.
+def _write(path: Path, kind: Kind, folder: Path) -> _Record:
+    output = _read(path, kind)
+    if kind not in (CHAT_EXPORT, MAILBOX):  # These look for secrets before they write JSON.
         _mask_tokens(output, kind)
     sizes = {}
     with disk_errors(folder):
@@ -194,9 +162,9 @@ def _mask_tokens(output: Output, kind: Kind) -> None:
         output.losses.append(f"{MASK} stands for {several(total, 'access token')}")
 
 
-def _read(path: Path, kind: Kind, version: int) -> Output:
+def _read(path: Path, kind: Kind) -> Output:
     try:
-        return kind.read(path, version)
+        return kind.read(path)
     except (Unreadable, ImportError):
         raise
     except Exception as error:  # The parsers raise nearly every type for a damaged file.

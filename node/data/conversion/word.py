@@ -18,8 +18,8 @@ from atoll.protocol.base.units import several
 from .equations import STRUCTURES, linear, with_gaps
 from .notation import LOWERED, RAISED, UNKNOWN, Span, counted_in_font, is_private, unknown_signs, written
 from .office_xml import Element, attribute, children, is_on, parse_part, setting, tag_of
-from .output import FORMER, VERSION, Output, check_size, open_office_file, text_output
-from .word_lists import MAX_LABEL, FormerLists, Lists
+from .output import Output, check_size, open_office_file, text_output
+from .word_lists import MAX_LABEL, Lists
 from .word_styles import Format, Styles, font_of, has, own_format
 
 _UNSEEN = frozenset({"del", "moveFrom", "pPr", "rPr", "sdtPr", "Fallback", "rt"})
@@ -34,7 +34,7 @@ _SOFT_BREAK = "\f"
 """Separates lines only if there is text on both sides."""
 
 
-def convert_document(path: Path, version: int = VERSION) -> Output:
+def convert_document(path: Path) -> Output:
     """Return the text of a .docx file. Raises :class:`Unreadable`."""
     with open_office_file(path) as archive:
         targets = {
@@ -48,10 +48,7 @@ def convert_document(path: Path, version: int = VERSION) -> Output:
 
         styles = beside("styles.xml")
         numbering = beside("numbering.xml")
-        if version == FORMER:
-            reader = _Reader(FormerLists(numbering, styles))
-        else:
-            reader = _FormatReader(Lists(numbering, styles), Styles(styles))
+        reader = _Reader(Lists(numbering, styles), Styles(styles))
         lines = list(reader.lines(parse_part(archive, main)))
         for kind in ("footnote", "endnote"):
             for note in children(beside(f"{kind}s.xml"), kind):
@@ -62,17 +59,25 @@ def convert_document(path: Path, version: int = VERSION) -> Output:
 
 
 class _Reader:
-    """Turns the elements of a document into lines, and numbers the notes that they refer to.
+    """Turns the elements of a document into lines, and numbers the notes that they refer to."""
 
-    It ignores formatting, and gives the results of version :data:`.FORMER`.
-    """
-
-    def __init__(self, lists: Lists) -> None:
+    def __init__(self, lists: Lists, styles: Styles) -> None:
         self._lists = lists
         self.notes: dict[tuple[str, str | None], int] = {}
+        self._styles = styles
+        self._lost: Counter[str] = Counter()
+        self._above: dict[tuple[Element, int], str] = {}
+        """The text of the last cell in each column of each table."""
+        self._repeated = 0
 
     def losses(self) -> list[str]:
-        return []
+        losses = unknown_signs(self._lost["symbols"])
+        if self._lost["objects"]:
+            objects = several(self._lost["objects"], "embedded object")
+            losses.append(f"{UNKNOWN} stands for {objects}, such as a chart or an equation of an old kind")
+        if self._lost["hidden"]:
+            losses.append("hidden text is left out")
+        return losses
 
     def lines(self, parent: Element) -> Iterator[str]:
         joined = ""  # The text of paragraphs whose end was deleted.
@@ -92,56 +97,6 @@ class _Reader:
                 yield from self._block(element)
         if joined:
             yield joined
-
-    def _block(self, element: Element) -> Iterator[str]:
-        return self.lines(element)
-
-    def _bullet(self, level: Element) -> str:
-        return "-"
-
-    def _row(self, row: Element) -> Iterator[str]:
-        yield "\t".join(self.lines(row))
-
-    def _ends_line(self, paragraph: Element, text: str) -> bool:
-        return all(setting(paragraph, "pPr", "rPr", change) is None for change in ("del", "moveFrom"))
-
-    def _text(self, parent: Element) -> str:
-        return "".join(map(self._inline, parent))
-
-    def _inline(self, element: Element) -> str:
-        tag = tag_of(element)
-        if tag == "t":
-            return element.text or ""
-        if tag in _CHARACTERS:
-            return _CHARACTERS[tag] if attribute(element, "type") != "page" or element.getnext() is not None else ""
-        if tag in ("footnoteReference", "endnoteReference"):
-            key = (tag.removesuffix("Reference"), attribute(element, "id"))
-            return f"[{self.notes.setdefault(key, len(self.notes) + 1)}]"
-        if tag == "txbxContent":
-            return "".join(f"{line}\n" for line in self.lines(element))
-        is_hidden = tag == "r" and is_on(element, "rPr", "vanish")
-        return "" if is_hidden or tag in _UNSEEN else self._text(element)
-
-
-class _FormatReader(_Reader):
-    """Also reads what styles, fonts, equations, form fields and merged cells say."""
-
-    def __init__(self, lists: Lists, styles: Styles) -> None:
-        super().__init__(lists)
-        self._styles = styles
-        self._lost: Counter[str] = Counter()
-        self._above: dict[tuple[Element, int], str] = {}
-        """The text of the last cell in each column of each table."""
-        self._repeated = 0
-
-    def losses(self) -> list[str]:
-        losses = unknown_signs(self._lost["symbols"])
-        if self._lost["objects"]:
-            objects = several(self._lost["objects"], "embedded object")
-            losses.append(f"{UNKNOWN} stands for {objects}, such as a chart or an equation of an old kind")
-        if self._lost["hidden"]:
-            losses.append("hidden text is left out")
-        return losses
 
     def _block(self, element: Element) -> Iterator[str]:
         if tag_of(element) in _OBJECTS or tag_of(element) in ("oMath", "oMathPara"):
@@ -178,7 +133,8 @@ class _FormatReader(_Reader):
 
     def _ends_line(self, paragraph: Element, text: str) -> bool:
         is_hidden = any(has(self._styles.format_of(mark), "vanish") for mark in children(paragraph, "pPr"))
-        return super()._ends_line(paragraph, text) and not (is_hidden and not text)
+        is_kept = all(setting(paragraph, "pPr", "rPr", change) is None for change in ("del", "moveFrom"))
+        return is_kept and not (is_hidden and not text)
 
     def _text(self, parent: Element) -> str:
         text = with_gaps(written(span for element in parent for span in self._spans(element, {})))
@@ -212,6 +168,17 @@ class _FormatReader(_Reader):
                 yield from self._spans(child, form)
                 if tag == "oMathPara" and tag_of(child) == "oMath":
                     yield Span(_SOFT_BREAK if child.getnext() is not None else "")
+
+    def _inline(self, element: Element) -> str:
+        tag = tag_of(element)
+        if tag == "t":
+            return element.text or ""
+        if tag in _CHARACTERS:
+            return _CHARACTERS[tag] if attribute(element, "type") != "page" or element.getnext() is not None else ""
+        if tag in ("footnoteReference", "endnoteReference"):
+            key = (tag.removesuffix("Reference"), attribute(element, "id"))
+            return f"[{self.notes.setdefault(key, len(self.notes) + 1)}]"
+        return self._text(element)
 
     def _characters(self, element: Element, form: Format) -> str:
         code = attribute(element, "char")

@@ -44,7 +44,7 @@ class Lists:
         self._counts[kind] = self._kept_counts(counts, starts)
         label = (setting(levels[depth], "lvlText") or "")[:MAX_LABEL]
         for at, level in enumerate(levels):
-            label = label.replace(f"%{at + 1}", self.list_number(counts.get(at, starts[at]), level, levels[depth]))
+            label = label.replace(f"%{at + 1}", self._number_in(counts.get(at, starts[at]), level, levels[depth]))
         return f"{label} " if label else ""
 
     def _place_of(self, paragraph: Element) -> tuple[str | None, int]:
@@ -85,7 +85,7 @@ class Lists:
         """Forget the deeper levels. One that was skipped has begun, so that 2. follows 1.1."""
         return {at: counts.get(at, start) for at, start in enumerate(starts)}
 
-    def list_number(self, number: int, level: Element, shown_in: Element) -> str:
+    def _number_in(self, number: int, level: Element, shown_in: Element) -> str:
         style = setting(level, "numFmt") or ""
         if style == "decimalZero":
             return f"{number:02}"
@@ -95,34 +95,6 @@ class Lists:
             times, letter = divmod(number - 1, 26)
             return list_number(letter + 1, style) * (times + 1)
         return list_number(number, style)
-
-
-class FormerLists(Lists):
-    """Gives the labels of version :data:`.FORMER`, which ignores most of what a list or a style changes."""
-
-    def _place_of(self, paragraph: Element) -> tuple[str | None, int]:
-        style = self._styles.get(setting(paragraph, "pPr", "pStyle"))
-        name = setting(paragraph, "pPr", "numPr", "numId") or setting(style, "pPr", "numPr", "numId")
-        if name not in self._lists:
-            return None, 0
-        return name, int(setting(paragraph, "pPr", "numPr", "ilvl") or setting(style, "pPr", "numPr", "ilvl") or 0)
-
-    def _kind_of(self, name: str | None) -> str | None:
-        return setting(self._lists[name], "abstractNumId")
-
-    def _levels_of(self, name: str | None, kind: str | None) -> list[Element]:
-        return children(self._kinds.get(kind), "lvl")
-
-    def _restart(self, name: str | None, depth: int) -> str | None:
-        is_first = name not in self._begun
-        self._begun.add(name)
-        return setting(self._lists[name], "lvlOverride", "startOverride") if is_first else None
-
-    def _kept_counts(self, counts: dict[int, int], starts: list[int]) -> dict[int, int]:
-        return {at: count for at, count in counts.items() if at < len(starts)}
-
-    def list_number(self, number: int, level: Element, shown_in: Element) -> str:
-        return list_number(number, setting(level, "numFmt") or "")
 
 
 def list_number(number: int, style: str) -> str:

@@ -16,7 +16,7 @@ from atoll.protocol.base.units import several
 
 from .cell_formats import shown
 from .notation import Span, counted_in_font, unknown_signs, written
-from .output import FORMER, VERSION, Output, Unreadable, check_size, open_office_file
+from .output import Output, Unreadable, check_size, open_office_file
 from .workbook_forms import in_usual_form
 
 _UNCALCULATED = re.compile(rb'<c (?![^<>]*t="str")[^<>]*><f[^<>]*>[^<>]*</f>(<v ?/>|<v></v>)?</c>')
@@ -27,11 +27,10 @@ _HIDDEN = re.compile(rb'<(row|col) [^<>]*hidden="(1|true)"')
 _MERGED = re.compile(rb'<(?:\w+:)?mergeCell ref="([A-Z]+)(\d+):([A-Z]+)(\d+)"')
 
 
-def convert_workbook(path: Path, version: int = VERSION) -> Output:
+def convert_workbook(path: Path) -> Output:
     """Return a part for each sheet that is neither hidden nor empty. Raises :class:`Unreadable`."""
     import openpyxl
 
-    is_former = version == FORMER
     has_hidden_cells = False
     without_value = 0
     with open_office_file(path) as archive:
@@ -40,11 +39,11 @@ def convert_workbook(path: Path, version: int = VERSION) -> Output:
                 raise Unreadable("it has formulas without results; open it in a spreadsheet program, and save it again")
             has_hidden_cells |= bool(_HIDDEN.search(content))
             without_value += len(_WITHOUT_VALUE.findall(content))
-        usual_form = None if is_former else in_usual_form(archive)
+        usual_form = in_usual_form(archive)
     output = Output()
     if has_hidden_cells:
         output.losses.append("hidden rows and columns are read like the others, so delete any that are private")
-    if without_value and not is_former:
+    if without_value:
         output.losses.append(
             f"no result is stored for {several(without_value, 'formula')}; to fill such cells, open it in a "
             "spreadsheet program, and save it again"
@@ -53,16 +52,14 @@ def convert_workbook(path: Path, version: int = VERSION) -> Output:
     lost: Counter[str] = Counter()
     with usual_form or path.open("rb") as file, warnings.catch_warnings():
         warnings.filterwarnings("ignore", module="openpyxl")  # It names the features that saving would lose.
-        workbook = openpyxl.load_workbook(
-            file, read_only=True, data_only=True, keep_links=False, rich_text=not is_former
-        )
+        workbook = openpyxl.load_workbook(file, read_only=True, data_only=True, keep_links=False, rich_text=True)
         for sheet in workbook.worksheets:
             if sheet.sheet_state != "visible":
                 output.losses.append(f"the hidden sheet {sheet.title} is left out")
                 continue
             sheet.reset_dimensions()  # Some programs state a wrong size, which would cut off rows.
             rows = []
-            for row in _rows(_plain_cells(sheet) if is_former else _with_merged_cells(sheet, lost)):
+            for row in _rows(_with_merged_cells(sheet, lost)):
                 size += sum(map(len, row)) + len(row)  # Many cells can refer to one long text.
                 check_size(size)
                 rows.append(row)
@@ -84,11 +81,6 @@ def convert_workbook(path: Path, version: int = VERSION) -> Output:
 def _sheet_contents(archive: zipfile.ZipFile) -> Iterator[bytes]:
     sheets = (name for name in archive.namelist() if re.fullmatch(r"xl/worksheets/[^/]*\.xml", name))
     return map(archive.read, sheets)
-
-
-def _plain_cells(sheet: Any) -> Iterator[list[str]]:
-    for cells in sheet.iter_rows():
-        yield ["" if cell.value is None else shown(cell.value, cell.number_format, FORMER) for cell in cells]
 
 
 def _with_merged_cells(sheet: Any, lost: Counter[str]) -> Iterator[list[str]]:

@@ -45,8 +45,6 @@ def estimate_of(config: DataConfig, tokenizer: Tokenizer, context: int) -> Surve
         DataError: The data is unusable.
         NetworkError: A file on the Hub cannot be downloaded.
     """
-    if not config.examples:
-        return None
     try:
         survey = _listing(config, tokenizer)
         return survey if _estimate(survey, config, tokenizer, context) else None

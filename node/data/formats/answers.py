@@ -1,4 +1,4 @@
-"""Finds a table's answers among choices, in lists and in nested objects (``data.reader = 3``).
+"""Finds a table's answers among choices, in lists and in nested objects.
 
 A table that seems to have answers is either read with them or refused. It is never trained as its questions alone.
 """

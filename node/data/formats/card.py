@@ -13,7 +13,7 @@ from typing import Any
 from atoll.protocol.base.errors import DataError
 
 
-def read_card(path: Path, keys: Sequence[str] = ("data_files",)) -> Any:
+def read_card(path: Path, keys: Sequence[str]) -> Any:
     """Return the metadata of a README that has one of ``keys``, or else None. Raises :class:`DataError`."""
     if not path.is_file():
         return None
@@ -30,31 +30,8 @@ def read_card(path: Path, keys: Sequence[str] = ("data_files",)) -> Any:
         raise DataError(f"the card {path} cannot be read ({type(error).__name__}); correct or remove it") from None
 
 
-def card_splits(card: Any, names: Sequence[str]) -> dict[str, list[str]]:
-    """Return the splits of each listed file, "" for none: in the default configuration, or else in all.
-
-    This is how ``data.reader = 2`` reads a card. Its runs depend on it for their files, so it must not change.
-    """
-    with contextlib.suppress(KeyError, TypeError, AttributeError):
-        configs = list(card["configs"])
-        for chosen in (_defaults(configs), configs):
-            if splits := _splits_of_files(chosen, names):
-                return splits
-    return {}
-
-
 def _defaults(configs: list[Any]) -> list[Any]:
     return [config for config in configs if config.get("default") or config.get("config_name") == "default"]
-
-
-def _splits_of_files(configs: list[Any], names: Sequence[str]) -> dict[str, list[str]]:
-    splits: dict[str, list[str]] = {}
-    for config in configs:
-        for split, pattern in _patterns(config):
-            for name in fnmatch.filter(names, pattern.replace("**/", "*")):
-                if "**" in pattern or name.count("/") == pattern.count("/"):  # Only ** crosses folders.
-                    splits.setdefault(name, []).append(split)
-    return splits
 
 
 @dataclass
@@ -122,10 +99,8 @@ def _matches(path: Sequence[str], pattern: Sequence[str]) -> bool:
 
 def _patterns(config: Any) -> Iterator[tuple[str, str]]:
     """Yield the split, or "" for none, and the pattern of each entry in a configuration's ``data_files``."""
-    entries = config.get("data_files")
-    if not entries:
-        entries = ["**"] if config.get("data_dir") else []
-    elif isinstance(entries, str):
+    entries = config["data_files"]
+    if isinstance(entries, str):
         entries = [entries]
     elif isinstance(entries, dict):
         entries = [{"split": split, "path": path} for split, path in entries.items()]

@@ -1,4 +1,4 @@
-"""Reads multiple-choice questions (``data.reader = 3``).
+"""Reads multiple-choice questions.
 
 The choices follow the question on lines such as "B. The green one", and the answer is the right one of these lines.
 """

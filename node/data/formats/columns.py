@@ -1,4 +1,4 @@
-"""Recognises the format of a table by its columns, in runs with ``examples = true``.
+"""Recognises the format of a table by its columns.
 
 The result is stored in the index, in the syntax of ``--columns``. A column of plain text is stored as its bare name.
 """

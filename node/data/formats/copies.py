@@ -1,7 +1,7 @@
 """Keeps all copies of a row on one side of the automatic validation split, and warns of those that it cannot.
 
-From ``data.reader = 4`` on, the index names the held-out rows by their digests, and no part trains on such a row.
-With ``data.sampling = 3``, it names excerpts by the digests of their texts in the same way.
+The index names the held-out rows by their digests, and no part trains on such a row. It names excerpts by the digests
+of their texts in the same way.
 """
 
 from __future__ import annotations
@@ -20,8 +20,6 @@ MAX_SEEN = 1 << 20
 SHORTEST_LINE = 16
 REPEATED_ROWS = 0.02
 """The share of repeated rows from which a run that does not keep them apart warns."""
-COSTLY_ROW = 0.05
-"""The share of the data from which a run warns that holding out even its rarest row takes that much."""
 REPEATED_LINES = 1 / 3
 """Like :data:`REPEATED_ROWS`, for the characters in repeated lines. Source code repeats a good part of its lines."""
 
@@ -108,13 +106,12 @@ class Repeats:
     """Measures how much of the training data occurs in it twice, so that it can also be in what is held out of it.
 
     Args:
-        keeps_rows_apart: Whether the run has no row on both sides. Only the lines of different documents count then.
-        spares_files: Whether a row stays in training if its copies are much of a file.
+        keeps_rows_apart: Whether the run has no row on both sides, as with any source but ``text``. Only the lines of
+            different documents count then.
     """
 
-    def __init__(self, *, keeps_rows_apart: bool, spares_files: bool = False) -> None:
+    def __init__(self, *, keeps_rows_apart: bool) -> None:
         self._keeps_rows_apart = keeps_rows_apart
-        self._spares_files = spares_files
         self._rows: Counter[str] = Counter()
         self._lines: set[int] = set()
         self._characters = 0
@@ -142,20 +139,11 @@ class Repeats:
                 self._lines.add(hash(line))
 
     def warnings(self) -> list[str]:
-        total = max(self._rows.total(), 1)
-        copies = (self._rows.total() - len(self._rows)) / total
-        rarest = min(self._rows.values(), default=0) / total
-        is_costly = copies and len(self._rows) > 1 and rarest > COSTLY_ROW
-        if self._keeps_rows_apart and is_costly and not self._spares_files:
-            return [
-                f"the data has only {len(self._rows)} different rows, and one of them is held out with all its copies, "
-                f"so at least {rarest:.0%} of the data is never trained; give separate data with --val-data"
-            ]
+        copies = (self._rows.total() - len(self._rows)) / max(self._rows.total(), 1)
         if copies >= REPEATED_ROWS and not self._keeps_rows_apart:
             return [
-                f"{copies:.0%} of the rows that were read are copies, and this run also trains on the copies of rows "
-                "that it holds out, so its validation loss is too low; give separate data with --val-data, or make a "
-                "new run of protocol 7"
+                f"{copies:.0%} of the files that were read are copies, and this run also trains on the copies of text "
+                'that it holds out, so its validation loss is too low; write source = "files" in [data]'
             ]
         lines = self._repeated_characters / max(self._characters, 1)
         if lines >= REPEATED_LINES:

@@ -1,15 +1,12 @@
 """Reads the documents of a data file in any supported format, with a bounded amount of memory.
 
-A run with ``examples = true`` reads tables through :mod:`.columns` and :mod:`.examples`. Without it, the rules of
-:func:`choose_column` and ``_turns`` apply. Existing runs depend on those for their tokens, so they must not change.
+Tables are read through :mod:`.columns` and :mod:`.examples`.
 """
 
 from __future__ import annotations
 
 import contextlib
 import itertools
-import json
-import struct
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Literal
@@ -19,12 +16,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from atoll.node.models.data_config import DataConfig, parse_columns
-from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
 
 from .answers import as_instruction, choose_with_answers, may_hide_answers
-from .characters import lower
-from .columns import KNOWN, NoTextColumn, cells_of, choose_columns, is_examples, looks_like_prose
+from .columns import KNOWN, NoTextColumn, cells_of, choose_columns, is_examples
 from .conversations import is_empty, is_turns
 from .examples import Example, example_of, list_unused
 from .literals import count_spelled
@@ -32,7 +27,7 @@ from .nested import unnested
 from .report import LeftOut, Report, Unsupported
 from .rows import BROKEN, Rows, arrow_rows, column_key, csv_rows, json_rows
 from .shapes import has_one_turn_each, normalised, rows_of
-from .streams import UNDECODABLE, Source, damaged, open_bytes, open_text, plain_name
+from .streams import UNDECODABLE, Source, open_text, plain_name
 from .token_files import read_tokens, width_of
 
 Format = Literal["text", "json", "csv", "parquet", "arrow", "tokens"]
@@ -41,27 +36,17 @@ FORMATS: dict[str, Format] = {
     ".tab": "csv", ".parquet": "parquet", ".pq": "parquet", ".arrow": "arrow", ".feather": "arrow", ".ipc": "arrow",
     ".bin": "tokens",
 }  # fmt: skip
-TEXT_COLUMNS = (
-    "messages", "conversations", "conversation", "text", "content", "document", "body", "raw_content", "article",
-    "story", "code", "sentence",
-)  # fmt: skip
-"""The usual names of the text column, in order of preference."""
-ROLES = {"human": "user", "gpt": "assistant", "bot": "assistant", "model": "assistant"}
-"""Other names for the roles in a conversation."""
+_TURN_COLUMNS = ("messages", "conversations", "conversation")
 CHUNK = 1 << 16
 """Characters or tokens in the largest :class:`Chunk` of text or token ids."""
 SAMPLE_ROWS = 100
 """Rows from which the text column is detected."""
-LLMC_MAGIC = 20240520
-"""The first number in the 1024-byte header that llm.c and modded-nanogpt put before 16-bit tokens."""
 
 
 class Chunk(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A document, or a part of a long one. Exactly one of ``text``, ``messages``, ``ids`` and ``example`` is set."""
+    """A document, or a part of a long one. Exactly one of ``text``, ``ids`` and ``example`` is set."""
 
     text: str = ""
-    messages: list[dict[str, Any]] = []
-    """A conversation in a run without ``examples``."""
     ids: bytes = b""
     """Token ids as integers of the type ``id_type``."""
     is_last: bool = True
@@ -71,7 +56,7 @@ class Chunk(msgspec.Struct, frozen=True, omit_defaults=True):
     id_type: Literal["<u2", "<u4"] = "<u2"
     example: Example | None = None
     file: int = 0
-    """The position of its file in the index. Only a run with ``data.sampling = 3`` stores it in unpacked shards."""
+    """The position of its file in the index."""
 
     @property
     def is_example(self) -> bool:
@@ -83,7 +68,7 @@ class Chunk(msgspec.Struct, frozen=True, omit_defaults=True):
         """The length in characters, or in bytes for token ids."""
         if self.example is not None:
             return self.example.size
-        return len(self.text) + len(self.ids) + sum(len(turn["content"]) + 16 for turn in self.messages)
+        return len(self.text) + len(self.ids)
 
     @property
     def length(self) -> int:
@@ -107,34 +92,12 @@ class Chunk(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return the content as text, without a tokenizer."""
         if self.ids:
             return " ".join(map(str, self.token_ids()[:64]))
-        return self.text or (self.example or Example(self.messages)).preview()
+        return self.text if self.example is None else self.example.preview()
 
 
 def format_of(name: str) -> Format:
     """Return the format that the suffix of a file name stands for. Unknown suffixes are read as text."""
     return FORMATS.get(Path(plain_name(name)).suffix, "text")
-
-
-def find_column(source: Source, field: str | None) -> str:
-    """Return the key of the column that holds the text, or "" for a file without columns.
-
-    Args:
-        source: The file.
-        field: The column that the user has chosen, or several with commas between them.
-
-    Raises:
-        NoTextColumn: The chosen column does not exist, or none was chosen and none stands out.
-    """
-    if format_of(source.name) in ("text", "tokens"):
-        return ""
-    sample = _sample(source, _rows(source, _keys(field) if field else None, all_columns=True))
-    values: dict[str, list[Any]] = {}
-    for row in sample:
-        for key, value in row.items() if isinstance(row, dict) else ():
-            values.setdefault(column_key(key), []).append(value)
-    if not values and (not sample or any(isinstance(row, str) or _conversation(row) for row in sample)):
-        return ""
-    return choose_column(printable(source.name), values, field)
 
 
 def find_columns(source: Source, config: DataConfig) -> str:
@@ -144,8 +107,8 @@ def find_columns(source: Source, config: DataConfig) -> str:
         NoTextColumn: The chosen columns do not exist, none stands out, or the format is not supported.
     """
     kind, name = format_of(source.name), printable(source.name)
-    if not config.examples or kind == "text":
-        return find_column(source, config.text_field)
+    if kind == "text":
+        return ""
     if kind == "tokens":
         return width_of(source)
     sample = _sample(source, _table_rows(source, config))
@@ -158,15 +121,14 @@ def find_columns(source: Source, config: DataConfig) -> str:
     if not rows and (not sample or any(isinstance(row, str) or is_turns(row) for row in sample)):
         return "messages=messages" if any(isinstance(row, list) for row in sample) else ""
     values = {key: [row.get(key) for row in rows] for key in dict.fromkeys(key for row in rows for key in row)}
-    if config.reader and not (config.text_field or config.columns) and has_one_turn_each(values):
+    if not (config.text_field or config.columns) and has_one_turn_each(values):
         raise NoTextColumn(
             f"{name} has one turn of a conversation in each row; group the turns of each conversation into a list in "
             "a column named messages, or train on them as plain text with --text-field"
         )
-    choose = choose_with_answers if config.has_third_reader else choose_columns
-    column = choose(name, values, config)
+    column = choose_with_answers(name, values, config)
     if is_examples(column):
-        reasons = [_why_unsupported(row, parse_columns(column), config) for row in rows]
+        reasons = [_why_unsupported(row, parse_columns(column)) for row in rows]
         if all(reasons):
             raise NoTextColumn(f"{name} cannot be used: {printable(reasons[0])}")
     return column
@@ -179,30 +141,25 @@ def check_features(name: str, features: Any, config: DataConfig) -> None:
     try:
         for feature in features:
             key, is_nested = column_key(feature["name"]), "dtype" not in feature
-            if not config.examples:
-                values[key] = text if is_nested or "string" in str(feature["dtype"]) else [0]
-            elif is_nested and key in ("input", "segments"):
+            if is_nested and key in ("input", "segments"):
                 return  # Only the rows show what these hold.
-            elif is_nested:
+            if is_nested:
                 values[key] = turns if "'role'" in str(feature) or "'from'" in str(feature) else []
             else:  # The card does not show which strings are prose, so unusual names leave the choice open.
                 values[key] = [] if "string" not in str(feature["dtype"]) else text if key in KNOWN else ["word"]
     except (KeyError, TypeError, AttributeError):
         return
-    if not config.examples:
-        choose_column(f"the data set {name}", values, config.text_field)
-        return
     if needs_rows(features, config):
         return
     is_open = ["word"] in values.values() and not (config.text_field or config.columns or values.keys() & KNOWN)
-    if not is_open and not any(values.get(key) is text for key in TEXT_COLUMNS[:3]):  # That may be turns in JSON.
+    if not is_open and not any(values.get(key) is text for key in _TURN_COLUMNS):  # That may be turns in JSON.
         choose_columns(f"the data set {name}", values, config)
 
 
 def needs_rows(features: Any, config: DataConfig) -> bool:
     """Return whether the features in a card leave open where the answers are."""
     is_nested = {column_key(feature["name"]): "dtype" not in feature for feature in features}
-    if not config.has_third_reader or config.text_field:
+    if config.text_field:
         return False
     if "." in (config.columns or ""):  # The user has named a COLUMN.KEY.
         return True
@@ -220,27 +177,19 @@ def _sample(source: Source, rows: Rows) -> list[Any]:
     return sample
 
 
-def _why_unsupported(cells: dict[str, Any], roles: dict[str, str], config: DataConfig) -> str:
-    first = next(_examples_in(cells, roles, config, Report()))
+def _why_unsupported(cells: dict[str, Any], roles: dict[str, str]) -> str:
+    first = next(_examples_in(cells, roles, Report()))
     return str(first) if isinstance(first, Unsupported) else ""
 
 
-def _examples_in(
-    cells: dict[str, Any], roles: dict[str, str], config: DataConfig, report: Report
-) -> Iterator[Example | LeftOut]:
+def _examples_in(cells: dict[str, Any], roles: dict[str, str], report: Report) -> Iterator[Example | LeftOut]:
     """Yield each example of a row, or the reason why it is left out."""
-    rows = unnested(cells, list(roles.values())) if config.has_third_reader else [cells]
-    for row in rows:
+    for row in unnested(cells, list(roles.values())):
         try:
-            if config.has_third_reader:
-                plain_row, plain_roles = as_instruction(row, roles, report)
-                example = example_of(plain_row, plain_roles, report)
-            else:
-                example = example_of(row, roles, report)
+            plain_row, plain_roles = as_instruction(row, roles, report)
+            example = example_of(plain_row, plain_roles, report)
             if example.has_blank_answer:
-                if config.drops_blank_answers:
-                    raise LeftOut("an answer is only white space")
-                report.count("an answer of only white space is trained; a new run leaves such a row out")
+                raise LeftOut("an answer is only white space")
             yield example
         except LeftOut as reason:
             yield reason
@@ -253,65 +202,21 @@ def _wanted(config: DataConfig) -> list[str]:
     return [*KNOWN, *filter(None, parse_columns(config.columns).values() if config.columns else ())]
 
 
-EXAMPLE_COLUMNS = (
-    ("instruction", "input", "output"),
-    ("instruction", "context", "response"),
-    ("instruction", "output"),
-    ("instruction", "response"),
-    ("prompt", "completion"),
-    ("prompt", "response"),
-    ("question", "answer"),
-    ("input", "output"),
-)
-"""Columns that together hold one example of instruction data, so that none of them may be used alone."""
-
-
-def choose_column(name: str, values: dict[str, list[Any]], field: str | None) -> str:
-    """Return the key of the text column, given some values of each column of the table ``name``."""
-    usable = [key for key, found in values.items() if any(isinstance(v, str) or _conversation(v) for v in found)]
-    # The turns of a prompt are no conversation by themselves, but they can be joined with those of the answer.
-    joinable = {key for key, found in values.items() if key in usable or any(_turns(v) for v in found)}
-    columns = printable(", ".join(list(values)[:20]))[:400] or "none"
-    if field:
-        if column_key(field) in usable or ("," in field and joinable.issuperset(_keys(field))):
-            return column_key(field)
-        raise NoTextColumn(f"{name} has no text column {field!r} (its columns: {columns}); correct --text-field")
-    if known := next((key for key in TEXT_COLUMNS if key in usable), None):
-        return known
-    if joined := next((keys for keys in EXAMPLE_COLUMNS if joinable.issuperset(keys)), None):
-        return ",".join(joined)
-    prose = [key for key in usable if any(not isinstance(v, str) or looks_like_prose(v) for v in values[key])]
-    if len(prose) == 1:
-        return prose[0]
-    raise NoTextColumn(
-        f"{name} has no text column that stands out (its columns: {columns}); specify one with --text-field, or "
-        "several with commas to join them"
-    )
-
-
 def _keys(column: str) -> list[str]:
     return [column_key(key) for key in column.split(",")]
 
 
-def _rows(source: Source, keys: Sequence[str] | None, *, all_columns: bool = False, exact: bool = False) -> Rows:
-    kind = format_of(source.name)
-    if kind == "json":
-        return json_rows(source, keys or TEXT_COLUMNS)
-    if kind == "csv":
-        return csv_rows(source, keys or TEXT_COLUMNS, exact=exact)
-    return arrow_rows(source, None if all_columns else keys, exact=exact)
-
-
 def _table_rows(source: Source, config: DataConfig) -> Rows:
-    """Yield the rows of a table with all their columns, in a run with ``examples``."""
+    """Yield the rows of a table with all their columns."""
     kind = format_of(source.name)
-    keys = _wanted(config)
     if kind == "csv":
-        rows = csv_rows(source, keys, exact=True, trusts_suffix=bool(config.reader))
+        rows = csv_rows(source, _wanted(config))
+    elif kind == "json":
+        rows = json_rows(source, _wanted(config))
     else:
-        rows = _rows(source, keys, all_columns=True, exact=True)
+        rows = arrow_rows(source, None)
     with contextlib.closing(rows):
-        if config.reader and kind == "json" and source.is_first and source.is_last:
+        if kind == "json" and source.is_first and source.is_last:
             first = list(itertools.islice(rows, 2))
             if len(first) == 1:  # The file's only value may be a whole table.
                 yield from rows_of(first[0])
@@ -324,7 +229,7 @@ def _normalised(rows: Iterable[Any], roles: dict[str, str], config: DataConfig, 
     named = parse_columns(config.columns) if config.columns else {}
     for row in rows:
         try:
-            yield normalised(row, named, report) if config.reader else row
+            yield normalised(row, named, report)
         except LeftOut as reason:
             report.drop(str(reason))
             if isinstance(row, dict):
@@ -335,7 +240,7 @@ class Reader:
     """Reads files and counts what it has read.
 
     Args:
-        config: The run's data. Without it, files are read as in a run without ``examples``.
+        config: The run's data.
         report: Receives the rows that are left out, unused columns and notes.
 
     Attributes:
@@ -343,8 +248,8 @@ class Reader:
         broken: The number of rows, or lines of a text file, that were skipped because they are malformed.
     """
 
-    def __init__(self, config: DataConfig | None = None, report: Report | None = None) -> None:
-        self._config = config if config is not None and config.examples else None
+    def __init__(self, config: DataConfig, report: Report | None = None) -> None:
+        self._config = config
         self.report = Report() if report is None else report
         self.documents = self.broken = 0
 
@@ -358,9 +263,9 @@ class Reader:
         if kind == "text":
             chunks = self._text(source)
         elif kind == "tokens":
-            chunks = _tokens(source) if self._config is None else _wide_tokens(source, column)
-        elif self._config is not None and is_examples(column):
-            chunks = self._examples(source, parse_columns(column), self._config)
+            chunks = _tokens(source, column)
+        elif is_examples(column):
+            chunks = self._examples(source, parse_columns(column))
         else:
             chunks = self._table(source, column)
         is_first = source.is_first or kind != "text"
@@ -386,11 +291,11 @@ class Reader:
         if previous:
             yield Chunk(previous, is_last=source.is_last)
 
-    def _examples(self, source: Source, roles: dict[str, str], config: DataConfig) -> Iterator[Chunk]:
-        for row in _normalised(_table_rows(source, config), roles, config, self.report):
+    def _examples(self, source: Source, roles: dict[str, str]) -> Iterator[Chunk]:
+        for row in _normalised(_table_rows(source, self._config), roles, self._config, self.report):
             if isinstance(row, dict) or (isinstance(row, list) and is_turns(row)):
                 cells = cells_of(row) if isinstance(row, dict) else {"messages": row}
-                for example in _examples_in(cells, roles, config, self.report):
+                for example in _examples_in(cells, roles, self.report):
                     if isinstance(example, LeftOut):
                         self.report.drop(str(example))
                         list_unused(cells, roles, self.report)
@@ -401,7 +306,7 @@ class Reader:
             else:
                 self.broken += 1
 
-    def _text_rows(self, source: Source, keys: list[str], config: DataConfig) -> Iterator[Any]:
+    def _text_rows(self, source: Source, keys: list[str]) -> Iterator[Any]:
         """Yield the rows of a table of plain text, and list its other columns as unused."""
         seen = set(keys)
 
@@ -415,37 +320,29 @@ class Reader:
                             seen.add(key)
                 yield row
 
-        with contextlib.closing(_table_rows(source, config)) as rows:
+        with contextlib.closing(_table_rows(source, self._config)) as rows:
             if format_of(source.name) in ("json", "csv"):
                 yield from listed(rows)
                 return
             for _ in itertools.islice(listed(rows), SAMPLE_ROWS):  # The other columns may be large.
                 pass
-        yield from _rows(source, keys, exact=True)
+        yield from arrow_rows(source, keys)
 
     def _table(self, source: Source, column: str) -> Iterator[Chunk]:
-        keys, config = [column, *_keys(column)], self._config
-        for row in _rows(source, keys if column else None) if config is None else self._text_rows(source, keys, config):
+        keys = [column, *_keys(column)]
+        for row in self._text_rows(source, keys):
             value = row
             if isinstance(row, dict):
                 cells = row if column in row else {column_key(key): cell for key, cell in row.items()}
                 found = [cells.get(key, BROKEN) for key in ([column] if column in cells else keys[1:])]
-                if config and config.reader:  # pandas marks an empty cell with NaN, which differs from itself.
-                    found = [None if cell != cell else cell for cell in found]
+                # pandas marks an empty cell with NaN, which differs from itself.
+                found = [None if cell != cell else cell for cell in found]
                 is_text = len(found) > 1 and all(isinstance(cell, str | None) for cell in found)
-                if len(found) > 1 and all(isinstance(cell, list) for cell in found):
-                    found = [[turn for cell in found for turn in cell]]
                 value = "\n".join(filter(None, found)) if is_text else found[0] if len(found) == 1 else BROKEN
-            if config is None and column in TEXT_COLUMNS[:3] and isinstance(value, str) and value.startswith("["):
-                with contextlib.suppress(ValueError, RecursionError):  # CSV can hold a conversation only as JSON.
-                    value = json.loads(value)
             if isinstance(value, str) and not _is_undecodable(value):
-                if config and config.reader:
-                    count_spelled(value, column, self.report)
+                count_spelled(value, column, self.report)
                 for start in range(0, len(value) if value.strip() else 0, CHUNK):
                     yield Chunk(value[start : start + CHUNK], is_last=start + CHUNK >= len(value))
-            elif config is None and (messages := _conversation(value)):
-                yield Chunk(messages=messages)
             else:
                 self.broken += 1
 
@@ -458,44 +355,6 @@ def _is_undecodable(text: str) -> bool:
     return False
 
 
-def _conversation(value: Any) -> list[dict[str, Any]]:
-    """Return the turns of a conversation with an assistant, or an empty list if ``value`` is not one."""
-    turns = _turns(value)
-    return turns if any(turn["role"] == "assistant" for turn in turns) else []
-
-
-def _turns(value: Any) -> list[dict[str, Any]]:
-    """Return a list of turns in the OpenAI or ShareGPT form, or an empty list if ``value`` is not one."""
-    turns = []
-    for turn in value if isinstance(value, list) else ():
-        if not isinstance(turn, dict):
-            return []
-        role, content = turn.get("role", turn.get("from")), turn.get("content", turn.get("value"))
-        if isinstance(content, list) and all(isinstance(p, dict) and isinstance(p.get("text"), str) for p in content):
-            content = "".join(part["text"] for part in content)
-        calls = {"tool_calls": turn["tool_calls"]} if turn.get("tool_calls") else {}
-        content = "" if content is None and calls else content
-        if not isinstance(role, str) or not isinstance(content, str) or _is_undecodable(role + content):
-            return []
-        turns.append({"role": ROLES.get(lower(role), lower(role)), "content": content, **calls})
-    return turns
-
-
-def _wide_tokens(source: Source, width: str) -> Iterator[Chunk]:
+def _tokens(source: Source, width: str) -> Iterator[Chunk]:
     for ids, is_last in read_tokens(source, width, CHUNK):
         yield Chunk(ids=ids.astype("<u4").tobytes(), is_last=is_last, id_type="<u4")
-
-
-def _tokens(source: Source) -> Iterator[Chunk]:
-    with open_bytes(source) as file:
-        ids = file.read(2 * CHUNK)
-        if source.is_first and ids.startswith(struct.pack("<ii", LLMC_MAGIC, 1)):
-            ids = ids[1024:]
-        if source.is_first and len(ids) >= 256 and np.frombuffer(ids, "<u2", len(ids) // 2)[1::2].max() <= 3:
-            raise DataError(f"{printable(source.name)} seems to hold 32-bit tokens; write them as uint16, or use text")
-        while ids:
-            if len(ids) % 2:
-                raise damaged(source, ValueError("16-bit tokens cannot fill an odd number of bytes"))
-            following = file.read(2 * CHUNK)
-            yield Chunk(ids=ids, is_last=source.is_last and not following)
-            ids = following

@@ -1,4 +1,4 @@
-"""Finds the values inside the cells of a table, which ``--columns`` names as COLUMN.KEY (``data.reader = 3``)."""
+"""Finds the values inside the cells of a table, which ``--columns`` names as COLUMN.KEY."""
 
 from __future__ import annotations
 

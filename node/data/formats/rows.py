@@ -1,7 +1,6 @@
 """Streams the rows of JSON, JSON Lines, CSV, Parquet and Arrow files.
 
-Each reader yields one Python value for each row, and :data:`BROKEN` for a row that cannot be parsed. Without
-``exact``, the readers give the rows that older manifests have pinned, so that behaviour must not change.
+Each reader yields one Python value for each row, and :data:`BROKEN` for a row that cannot be parsed.
 """
 
 from __future__ import annotations
@@ -133,40 +132,36 @@ def _json_values(text: IO[str], source: Source) -> Iterator[Any]:
         yield value
 
 
-def csv_rows(source: Source, wanted: Collection[str], *, exact: bool = False, trusts_suffix: bool = False) -> Rows:
+def csv_rows(source: Source, wanted: Collection[str]) -> Rows:
     """Yield the rows of a CSV or TSV file as dictionaries. The delimiter and the header row are detected.
+
+    The columns of a file without a header are named 1, 2 and so on, or "text" if it has only one. The space at the
+    start of a cell is kept, unless the file puts one after its delimiters.
 
     Args:
         source: The file.
         wanted: The column names that may hold the text. They identify the header below a title.
-        exact: Recognise a file without a header. Its columns are named 1, 2 and so on, or "text" if it has only one.
-            Keep the space at the start of a cell, unless the file puts one after its delimiters.
-        trusts_suffix: Whether a file whose header names one column has the usual delimiter of its suffix.
 
     Raises:
-        DataError: With ``exact``, a broken row spans several lines, so that it may have swallowed other rows.
+        DataError: A broken row spans several lines, so that it may have swallowed other rows.
     """
     csv.field_size_limit(MAX_ROW)
     with open_text(source) as text:
         head = text.read(HEAD).splitlines(keepends=True)
     delimiters = "\t,;|" if plain_name(source.name).endswith((".tsv", ".tab")) else ",;\t|"
-    header: list[str] = []
-    if exact:
-        delimiter, skip, header = _find_columns(head, delimiters, wanted)
-    else:
-        delimiter, skip = _find_header(head, delimiters, wanted)
-    if trusts_suffix and head and not header and delimiter not in head[skip]:
+    delimiter, skip, header = _find_columns(head, delimiters, wanted)
+    if head and not header and delimiter not in head[skip]:  # With one column, the suffix tells the delimiter.
         delimiter = delimiters[0]
     repeated: list[str] = []
     # Many TSV files do not quote. There, a field that starts with a quotation mark must not swallow the next rows.
     quoting: Any = csv.QUOTE_NONE if delimiter == "\t" and not _is_quoted(head[:-1]) else csv.QUOTE_MINIMAL
-    is_padded = not exact or _is_padded(head[skip:], delimiter, has_header=not header)
+    is_padded = _is_padded(head[skip:], delimiter, has_header=not header)
     with open_text(source) as text:
         lines = (line or "\ud800\n" for line in _lines(text))
         reader = csv.reader(lines, delimiter=delimiter, quoting=quoting, skipinitialspace=is_padded, strict=True)
 
         def broken(line: int) -> object:
-            if exact and reader.line_num > line:
+            if reader.line_num > line:
                 raise DataError(
                     f"{printable(source.name)} has a malformed row that starts in line {line} and runs on to line "
                     f"{reader.line_num}; look there for a quotation mark that is not closed, or not doubled in a text"
@@ -273,22 +268,21 @@ def _find_header(lines: list[str], delimiters: str, wanted: Collection[str]) -> 
     return best[1:]
 
 
-def arrow_rows(source: Source, columns: Collection[str] | None, *, exact: bool = False) -> Rows:
+def arrow_rows(source: Source, columns: Collection[str] | None) -> Rows:
     """Yield the rows of a Parquet or Arrow file as dictionaries.
+
+    Values of the JSON type are decoded, and null fields of structs are omitted. An invalid value costs only its row.
 
     Args:
         source: The file.
         columns: The keys (see :func:`column_key`) of the columns to read, or None for all.
-        exact: Decode values of the JSON type, omit the null fields of structs, and let an invalid value cost only its
-            row.
     """
     with contextlib.closing(arrow_batches(source, columns)) as batches, _arrow_errors(source):
         for batch in batches:
             step = BATCH_ROWS if source.takes_row is None else 1
             for start in range(0, len(batch), step):
                 if _is_taken(source):
-                    some = batch.slice(start, step)
-                    yield from _decoded_rows(some) if exact else some.to_pylist()
+                    yield from _decoded_rows(batch.slice(start, step))
 
 
 @contextlib.contextmanager

@@ -1,4 +1,4 @@
-"""Rewrites the rows of other writers and services in the forms that :mod:`.examples` reads (``data.reader = 2``)."""
+"""Rewrites the rows of other writers and services in the forms that :mod:`.examples` reads."""
 
 from __future__ import annotations
 

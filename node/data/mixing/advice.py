@@ -44,7 +44,7 @@ def validation_warnings(index: Index, schedule: Schedule | Mixture) -> list[str]
         kinds = [shard.is_validation for shard in index.shards if shard.source == number and shard.parts > 1]
         files = kinds.count(source.has_validation_files)
         used = len({part.shard for part in source.validation})
-        if source.interleaving is not None and is_in_total and used < min(files, FEWEST_OPEN):
+        if is_in_total and used < min(files, FEWEST_OPEN):
             warnings.append(
                 f"the validation set of {printable(name) or 'the data'} comes from only {used} of {files:,} large "
                 "files; if they differ, give a small sample of all with --val-data"
@@ -60,7 +60,7 @@ def mixing_warnings(
     warnings = []
     for number, weight in enumerate(weights):
         source = schedule.sources[number]
-        if not weight or source.interleaving is None or not source.interleaving.is_coarse:
+        if not weight or not source.interleaving.is_coarse:
             continue
         size = source.interleaving.usual_size
         at_once = max(source.interleaving.window / size, 1)

@@ -1,4 +1,4 @@
-"""Chooses the excerpts that texts can spare for validation, in a run with ``data.sampling = 3``."""
+"""Chooses the excerpts that texts can spare for validation."""
 
 from __future__ import annotations
 

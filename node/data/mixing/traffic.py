@@ -46,7 +46,7 @@ class DataCost:
         bytes_per_token = 0.0
         epoch_tokens = math.inf
         for weight, source in zip(weights, schedule.sources, strict=False):
-            if not weight or source.interleaving is None:
+            if not weight:
                 continue
             files = source.interleaving
             share = weight / sum(weights)
@@ -117,11 +117,10 @@ def affordable_mix_mb(schedule: Schedule | Mixture, units: int, epoch_units: int
     needed = 0.0
     interleavings = []
     for weight, source in zip(weights, schedule.sources, strict=False):
-        if source.interleaving is not None:
-            epochs = units * weight / sum(weights) / source.units
-            needed += epochs * source.interleaving.total / nodes
-            if source.interleaving.has_large_shards:
-                interleavings.append(source.interleaving)
+        epochs = units * weight / sum(weights) / source.units
+        needed += epochs * source.interleaving.total / nodes
+        if source.interleaving.has_large_shards:
+            interleavings.append(source.interleaving)
     starts = _starts(nodes, units / epoch_units) if epoch_units else 1
     for megabytes in range(MIX_MB, STEP_MB, -STEP_MB):
         limit = megabytes * 1_000_000

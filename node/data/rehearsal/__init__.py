@@ -1,7 +1,7 @@
 """Ordinary conversations on which a fine-tuned chat model should stay as it was. Start at :class:`Rehearsal`.
 
 The rows in ``conversations.json`` are model-written. A run never learns their answers. It only compares its own
-predictions along them with those of its base, so one set serves every model. They belong to protocol 9 and must not
+predictions along them with those of its base, so one set serves every model. They belong to the protocol and must not
 change (docs/spec/samples.md).
 
 This package may import the rest of ``atoll.node.data``, and ``atoll.node.models``.
@@ -94,7 +94,7 @@ class Rehearsal:
 
 def _encoded(rows: Sequence[list[str]], data: DataConfig, tokenizer: Tokenizer, context: int) -> list[Packed]:
     """Return the rows in the run's chat template, with only their answers scored."""
-    config = DataConfig(examples=True, chat_template=data.chat_template).model_copy(update={"reader": data.reader})
+    config = DataConfig(chat_template=data.chat_template)
     chunks = [Chunk(example=Example(_messages(turns))) for turns in rows]
     fitted = (Layout(context).fit(tokens) for tokens, _ in Encoder(tokenizer, config).encode(chunks))
     usable = [tokens for tokens in fitted if tokens is not None]

@@ -1,14 +1,9 @@
-"""Tokenises documents and examples, and marks the tokens without loss.
-
-:class:`Encoder` serves every run. Runs without ``examples = true`` get their tokens from :func:`pack`, which must not
-change.
-"""
+"""Tokenises documents and examples, and marks the tokens without loss."""
 
 from __future__ import annotations
 
 import functools
 import math
-import re
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
@@ -22,7 +17,7 @@ from ..formats.documents import Chunk
 from ..formats.examples import Example, shared_length
 from ..formats.report import LeftOut, Report
 from .templates import Chat, Tokenised, template_of
-from .tokenizer import ByteTokenizer, PretrainedTokenizer, Tokenizer
+from .tokenizer import PretrainedTokenizer, Tokenizer
 
 NO_LOSS = 1 << 31
 """The bit that is set in a packed token whose prediction does not count towards the loss."""
@@ -60,8 +55,8 @@ class Encoder:
     ) -> None:
         self._tokenizer, self._config = tokenizer, config
         self.report = Report() if report is None else report
-        self.start = tokenizer.start if config.examples else []
-        self._has_template = bool(config.examples) and template_of(tokenizer, config) is not None
+        self.start = tokenizer.start
+        self._has_template = template_of(tokenizer, config) is not None
         self._processes = processes
 
     def encode(self, chunks: Iterable[Chunk]) -> Iterator[Encoded]:
@@ -82,9 +77,7 @@ class Encoder:
                 yield Encoded(self._example(chunk.example, chats), True)
                 continue
             tokens = next(plain)
-            if not len(tokens) and chunk.messages:
-                self.report.drop("the chat template rejects the conversation")
-            yield Encoded(self._document(chunk, tokens) if chunk.text and self._config.examples else tokens, False)
+            yield Encoded(self._document(chunk, tokens) if chunk.text else tokens, False)
 
     def _is_chat(self, example: Example) -> bool:
         """Return whether an example is written by the chat template."""
@@ -92,12 +85,6 @@ class Encoder:
 
     @functools.cached_property
     def _chat(self) -> Chat:
-        # Nodes below protocol 10 cannot write a conversation in bytes, and this sampling keeps them out.
-        if isinstance(self._tokenizer, ByteTokenizer) and not self._config.spares_files:
-            raise DataError(
-                "a model that reads bytes can use a chat template only from protocol 10 on; add --set protocol=10, "
-                "and leave data.sampling and data.reader at their defaults"
-            )
         return Chat(self._tokenizer, self._config, processes=self._processes)
 
     def _tokenise(self, conversations: list[Example]) -> Iterator[Tokenised]:
@@ -170,7 +157,7 @@ class Encoder:
 
 def _text_of(chunk: Chunk) -> str:
     """Return the text of a chunk, without the roles of its messages."""
-    example = chunk.example or Example(chunk.messages)
+    example = chunk.example or Example()
     contents = [str(turn["content"]) for turn in example.messages]
     segments = [text for text, _ in example.segments]
     return " ".join(filter(None, [chunk.text, example.prompt, example.completion, *contents, *segments]))
@@ -179,16 +166,6 @@ def _text_of(chunk: Chunk) -> str:
 def _is_plain(example: Example) -> bool:
     """Return whether an example can be written without a chat template."""
     return example.is_instruction and not example.variables and all(len(turn) == 2 for turn in example.messages)
-
-
-def pack(chunks: Iterable[Chunk], tokenizer: Tokenizer) -> Iterator[Packed]:
-    """Yield the packed tokens of each chunk. A conversation that the chat template rejects yields no tokens.
-
-    Raises:
-        DataError: The data does not fit the tokenizer.
-    """
-    for batch in _batches(chunks):
-        yield from _pack_batch(batch, tokenizer)
 
 
 def _batches(chunks: Iterable[Chunk]) -> Iterator[list[Chunk]]:
@@ -225,65 +202,6 @@ def _pack_batch(chunks: list[Chunk], tokenizer: Tokenizer) -> Iterator[Packed]:
     for chunk in chunks:
         if chunk.ids:
             yield check_ids(chunk.ids, tokenizer, chunk.id_type)
-        elif chunk.messages:
-            yield _pack_conversation(chunk.messages, tokenizer)
         else:
             tokens = np.asarray(next(encoded), np.uint32)
             yield np.concatenate([tokens, end]) if chunk.is_last else tokens
-
-
-def _pack_conversation(messages: list[dict[str, Any]], tokenizer: Tokenizer) -> Packed:
-    if not isinstance(tokenizer, PretrainedTokenizer) or not tokenizer.backend.chat_template:
-        raise DataError(
-            "the data holds conversations, but the run's tokenizer has no chat template; choose an instruction-tuned "
-            "model with --model or its tokenizer with --tokenizer, or another column with --text-field"
-        )
-    from jinja2 import TemplateError
-
-    backend = tokenizer.backend
-    try:
-        if re.search(r"\{%-?\s*generation\s*-?%\}", backend.get_chat_template()):
-            encoded = backend.apply_chat_template(messages, return_dict=True, return_assistant_tokens_mask=True)
-            counts = np.array(encoded["assistant_masks"], bool)
-        else:
-            text, spans = _assistant_spans(messages, backend)
-            encoded = backend(text, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
-            starts, ends = np.array(encoded["offset_mapping"], np.int64).reshape(-1, 2).T
-            counts = np.zeros(len(starts), bool)
-            for start, end in spans:
-                counts |= (ends > start) & (starts < end)
-    except (TemplateError, TypeError):
-        return np.empty(0, np.uint32)
-    tokens = np.array(encoded["input_ids"], np.uint32)
-    if tokenizer.end_of_text not in tokens[-1:]:
-        tokens, counts = np.append(tokens, np.uint32(tokenizer.end_of_text)), np.append(counts, False)
-    tokens[~counts] |= NO_LOSS
-    return tokens
-
-
-def _assistant_spans(messages: list[dict[str, Any]], backend: Any) -> tuple[str, list[tuple[int, int]]]:
-    """Render a conversation, and find the characters of each assistant turn, including the marker that ends it."""
-
-    def render(turns: list[dict[str, Any]], prompt: bool = False) -> str:
-        return backend.apply_chat_template(turns, tokenize=False, add_generation_prompt=prompt) if turns else ""
-
-    text, spans, cursor = render(messages), [], 0
-    for at, turn in enumerate(messages):
-        content = turn["content"].strip()
-        if turn["role"] != "assistant":
-            cursor = found + len(content) if (found := text.find(content, cursor)) >= 0 else cursor
-            continue
-        before, through = render(messages[:at], prompt=True), render(messages[: at + 1])
-        if len(before) > len(render(messages[:at])) and text.startswith(through) and through.startswith(before):
-            start, cursor = len(before), len(through.rstrip())
-        else:
-            # The template has no generation prompt, or renders a turn differently once others follow it.
-            content = content if content in text[cursor:] else content.rpartition("</think>")[2].strip()
-            if not content or (start := text.find(content, cursor)) < 0:
-                continue
-            cursor = start + len(content)
-            rest = text[cursor:].lstrip()
-            if marker := next((token for token in backend.all_special_tokens if rest.startswith(token)), None):
-                cursor = len(text) - len(rest) + len(marker)
-        spans.append((start, cursor))
-    return text, spans

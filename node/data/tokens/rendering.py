@@ -65,13 +65,13 @@ def _to_json(
 class Renderer:
     """A compiled chat template, with the filters and functions that transformers provides.
 
-    ``is_corrected`` makes up for templates that need tools, append the next header, or cut out all reasoning.
+    It makes up for templates that need tools, append the next header, or cut out all reasoning.
 
     Raises:
         TemplateError: The template has a syntax error.
     """
 
-    def __init__(self, source: str, is_corrected: bool = False) -> None:
+    def __init__(self, source: str) -> None:
         environment = ImmutableSandboxedEnvironment(
             trim_blocks=True, lstrip_blocks=True, extensions=[_Generation, loopcontrols]
         )
@@ -81,7 +81,6 @@ class Renderer:
         self._template = environment.from_string(source)
         self._words = frozenset(re.findall(f"{WORD}+", source))
         self._form: Callable[[Turn], Turn] = dict
-        self._is_corrected = is_corrected
         self._knows_reasoning = _THINK_END in source
         self._probed = ""
         """The form of turns and the variables for which the next two attributes were found."""
@@ -100,8 +99,7 @@ class Renderer:
         Raises:
             Rejected: The template fails, or leaves out a turn or a tool call.
         """
-        render = self._corrected if self._is_corrected else self._layout
-        return self._in_any_form(render, messages, variables)
+        return self._in_any_form(self._corrected, messages, variables)
 
     def _in_any_form(self, render: _Render, messages: list[Turn], variables: dict[str, Any]) -> Rendered:
         """Try the forms of a turn that templates expect, and raise the error of the usual one if all fail."""
@@ -222,7 +220,7 @@ class Renderer:
             raise
         except Exception as error:  # A template can raise anything, by adding a number to a string, for example.
             # Some templates loop over the tools although there are none.
-            if self._is_corrected and isinstance(error, TypeError) and variables.get("tools") is None:
+            if isinstance(error, TypeError) and variables.get("tools") is None:
                 return self._render(messages, variables | {"tools": []}, is_prompt)
             raise Rejected(f"the chat template fails: {str(error)[:200]}") from None
 

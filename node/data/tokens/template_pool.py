@@ -32,7 +32,6 @@ class Request(msgspec.Struct):
     variables: dict[str, Any]
     is_prompt: bool
     seconds: float
-    is_corrected: bool = False
 
 
 class Rendered(msgspec.Struct, omit_defaults=True):

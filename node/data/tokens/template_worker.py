@@ -50,7 +50,7 @@ def _answer_all(requests: list[msgspec.Raw]) -> list[Rendered]:
 
 def _answer(request: Request, longest: int) -> Rendered:
     try:
-        renderer = _renderer(request.template, request.is_corrected)
+        renderer = _renderer(request.template)
     except Exception as error:  # Jinja evaluates constants while it compiles, so this is not only a syntax error.
         return Rendered(error=f"it is not valid: {str(error)[:200] or type(error).__name__}", is_fatal=True)
     try:

@@ -124,7 +124,7 @@ def template_of(tokenizer: Tokenizer, data: DataConfig | None = None, *, has_too
 def stop_tokens(tokenizer: Tokenizer, data: DataConfig | None = None) -> list[int]:
     """Return the tokens that end an answer in a run's chat template, and then the end-of-text token."""
     has_template = template_of(tokenizer, data) is not None
-    found = Chat(tokenizer, data, is_corrected=True).stop_tokens if has_template else []
+    found = Chat(tokenizer, data).stop_tokens if has_template else []
     return list(dict.fromkeys([*found, tokenizer.end_of_text]))
 
 
@@ -135,7 +135,7 @@ def chat_prompt(tokenizer: Tokenizer, messages: list[Turn], data: DataConfig | N
         DataError: The run has no chat template, or the template rejects the conversation.
     """
     try:
-        return tokenizer.encode(Chat(tokenizer, data, is_corrected=True).render(messages, {}, is_prompt=True).text)
+        return tokenizer.encode(Chat(tokenizer, data).render(messages, {}, is_prompt=True).text)
     except LeftOut as reason:
         raise DataError(printable(str(reason))) from None
 
@@ -176,20 +176,15 @@ class Chat:
         DataError: The run has no chat template, or its tokenizer cannot be used with one.
     """
 
-    def __init__(
-        self, tokenizer: Tokenizer, data: DataConfig | None, *, is_corrected: bool = False, processes: int = 1
-    ) -> None:
+    def __init__(self, tokenizer: Tokenizer, data: DataConfig | None, *, processes: int = 1) -> None:
         if template_of(tokenizer, data) is None:
             raise MissingTemplate(f"conversations need a chat template, but {NO_TEMPLATE}")
         self._tokenizer, self._data = tokenizer, data
-        self._is_corrected = is_corrected or bool(data and data.reader)
         self._added = tokenizer.added
-        self._special = {token for token, is_special in self._added.items() if is_special} | {tokenizer.end_of_text}
-        # Unknown text ends no turn. Older runs keep the masks that they have.
-        unknown = {tokenizer.unknown} - {tokenizer.end_of_text}
+        unknown = {tokenizer.unknown} - {tokenizer.end_of_text}  # Unknown text ends no turn.
+        special = {token for token, is_special in self._added.items() if is_special}
+        self._special = (special - unknown) | {tokenizer.end_of_text}
         self._ends = set(self._added) - unknown
-        if data is not None and data.treats_unknown_as_text:
-            self._special -= unknown
         self._variables = tokenizer.template_variables
         self._pool = TemplatePool(processes)
 
@@ -221,7 +216,7 @@ class Chat:
 
     def _request(self, messages: list[Turn], variables: dict[str, Any], is_prompt: bool = False) -> Request:
         template = str(template_of(self._tokenizer, self._data, has_tools="tools" in variables))
-        return Request(template, messages, self._variables | variables, is_prompt, MAX_SECONDS, self._is_corrected)
+        return Request(template, messages, self._variables | variables, is_prompt, MAX_SECONDS)
 
     def _render(self, requests: list[Request]) -> Iterator[list[Rendered]]:
         for replies in self._pool.render(requests):
