@@ -50,7 +50,7 @@ _NAME = re.compile(
     r"|(my[ _-])?(passwords|.*(recovery|backup)[ _-]codes)(\.(txt|md|csv|json|xlsx|docx|pdf))*"
 )
 _LATER_KINDS = re.compile(r"\.(rtf|odt|odp|pptx|m?html?|mht|eml)$")
-"""These count as documents only once they are converted. With ``data.scripts``, a page is source code."""
+"""Once such a file is converted, its name is judged as if it ended in .txt."""
 _LOGIN_COLUMNS = {"username", "login_username", "user name", "login", "login name", "url", "website"}
 
 

@@ -110,7 +110,7 @@ def _unread(path: Path, column: str) -> frozenset[int]:
     """
     sheet = _Sheet(path, column)
     groups = [parts] if (parts := sheet.spare_parts()) else []
-    config = DataConfig(source="files", examples=True, reader=4)
+    config = DataConfig(source="files")
     config = config.model_copy(update={"columns" if is_examples(column) else "text_field": column})
     expected = list(_read(path, column, config)) if groups else []
     unread: frozenset[int] = frozenset()
