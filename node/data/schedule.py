@@ -204,3 +204,7 @@ class Schedule:
             order = self._used[circle.parts[self._used].argsort(kind="stable")]
             self._epochs[epoch] = _Epoch(order, np.concatenate([[0], np.cumsum(self.slots[order])]), circle)
         return self._epochs[epoch]
+
+
+# TEMPORARY
+MIXED = 4

@@ -1,0 +1,4 @@
+
+
+# TEMPORARY
+released_sources = lambda *_: {}
