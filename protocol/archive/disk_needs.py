@@ -56,6 +56,7 @@ class RunSize:
     stages: int = 1
     has_tickets: bool = False
     is_steerable: bool = True
+    """Whether to count the room for later phases. Without it, the estimate is that of a run that nobody changes."""
     exact: int = 0
     """The parameters that are sent as float32 with every codec."""
     is_audited: bool = False
@@ -72,7 +73,6 @@ class RunSize:
             fragments=manifest.round.fragments,
             stages=manifest.stages.count,
             has_tickets=manifest.access.has_tickets,
-            is_steerable=manifest.is_steerable,
             exact=manifest.state.exact,
             is_audited=bool(manifest.audit.auditor),
         )

@@ -111,7 +111,7 @@ async def ask_points(transport: Transport, peer: PeerId, outer_step: int | None 
     """Ask an archive what it can restore, and for the bases at ``outer_step``, by default at the newest step.
 
     Raises:
-        TransportError: The peer does not answer, or is no archive of a steerable run.
+        TransportError: The peer does not answer, or is no archive.
     """
     request = encode([outer_step])
     limit = (1 << 16) + MAX_CURSOR_BYTES

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from atoll.protocol.base.aio import Tasks, Wakeup
 from atoll.protocol.base.printable import printable
+from atoll.protocol.base.retry import RetryDelay
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.rules.commits import position_of
 from atoll.protocol.rules.counting.work import work_of
@@ -96,7 +97,7 @@ class Auditor:
         """The seconds between the last two commits."""
         self._collected: tuple[_Round, Contributions] | None = None
         self._changed = Wakeup()
-        self._pause = RETRY[0]
+        self._retry = RetryDelay(*RETRY)
 
     @contextlib.asynccontextmanager
     async def attending(self, peer: Peer) -> AsyncIterator[None]:
@@ -166,8 +167,7 @@ class Auditor:
             if obstacle != self._keeper.activity.obstacle:
                 self._events("warning", message=f"an audit could not be done, and is tried again: {obstacle}")
             await self._keeper.publish([replace(self._keeper.activity, obstacle=obstacle)])
-            await asyncio.sleep(self._pause)
-            self._pause = min(2 * self._pause, RETRY[1])
+            await asyncio.sleep(self._retry.next())
 
     async def _collect_next(self, peer: Peer) -> None:
         """Toss the coin for the next commit. If it wins, keep the present weights, and fetch that commit's evidence."""
@@ -246,7 +246,7 @@ class Auditor:
         looks, probes = await spot_check(self._prober, sent, claims, rows, halves, self._random)
         seconds = self._transport.now() - began
         self._allowance.note_check(seconds, probes)
-        self._pause = RETRY[0]
+        self._retry.reset()
         examined = [Examined(peers[number], look, credited.get(peers[number], 0)) for number, look in looks.items()]
         members = [peers[number] for number in claims]
         await self._judge.note_check(manifest, body.outer_step, members, examined, probes, seconds)

@@ -63,11 +63,9 @@ class AuditBook:
         """Return the highest serial of an auditor's records, or 0."""
         return max((signed.serial for signed in self._signed.values() if signed.auditor == auditor), default=0)
 
-    def after(self, auditor: str, serial: int, *, has_shares: bool = True) -> list[Signed]:
-        """Return an auditor's records with a higher serial, in their order. atoll 0.9.0 cannot read shares."""
+    def after(self, auditor: str, serial: int) -> list[Signed]:
+        """Return an auditor's records with a higher serial, in their order."""
         later = [signed for signed in self._signed.values() if signed.auditor == auditor and signed.serial > serial]
-        if not has_shares:
-            later = [signed for signed in later if not isinstance(signed.record, ShortRecord)]
         return sorted(later, key=lambda signed: signed.serial)
 
     def add(self, records: Iterable[Signed], phase: Phase, verifier: Verifier) -> bool:

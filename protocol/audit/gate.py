@@ -126,7 +126,6 @@ class Gate:
             self._find_newcomers()
             self._unseat_named()
             self._penalise_removed()
-            self._keeper.waiting = len(self._line)
             await asyncio.sleep(LOOK_EVERY)
 
     @property

@@ -228,8 +228,7 @@ class Judge:
     def _may_flag(self, peer: str, manifest: Manifest) -> bool:
         """Return whether statistics may flag a member. An invited one only loses credit.
 
-        The auditor decides this, so that it also holds for nodes of older releases. It does not depend on
-        ``audit.remove``, because turning that on removes all who are flagged by then.
+        It does not depend on ``audit.remove``, because turning that on removes all who are flagged by then.
         """
         return manifest.access.admit == "open" or self._is_on_trial(peer, manifest)
 

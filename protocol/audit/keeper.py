@@ -31,8 +31,6 @@ if TYPE_CHECKING:
     from atoll.protocol.engine.peer import Peer
 
 PROTOCOL = "audits/2"
-OLD_PROTOCOL = "audits/1"
-"""The same exchange without :class:`.records.ShortRecord`, for peers of atoll 0.9.0."""
 PAGE = 256
 """The most records in a message."""
 MAX_PAGES = 64
@@ -56,7 +54,7 @@ class Update(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     records: Annotated[list[Signed], msgspec.Meta(max_length=PAGE)]
     """The next records that the receiver lacks, in their order."""
     waiting: Natural = 0
-    """In a reply, the number of strangers that wait for a seat. An auditor of atoll 0.9.0 then works more."""
+    """Unused. It keeps the message's length."""
 
 
 async def fetch_audits(
@@ -72,20 +70,20 @@ async def fetch_audits(
     async def exchange_in_time(server: PeerId) -> bool:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout):
-                return await exchange(server, PROTOCOL) or await exchange(server, OLD_PROTOCOL)
+                return await exchange(server)
         return False
 
-    async def exchange(server: PeerId, protocol: str) -> bool:
+    async def exchange(server: PeerId) -> bool:
         auditor = auditor_of(phase)
         lacking: list[Signed] = []
         with contextlib.suppress(TransportError):
             for _ in range(MAX_PAGES):
                 request = encode(Update(auditor, book.serial_of(auditor), lacking[:PAGE]))
-                reply = await ask(transport, server, protocol, request, Update, limit=LIMIT, timeout=PATIENCE)
+                reply = await ask(transport, server, PROTOCOL, request, Update, limit=LIMIT, timeout=PATIENCE)
                 has_news = book.add(reply.records, phase, verifier)
                 lacking = []
                 if reply.auditor == auditor:
-                    lacking = book.after(auditor, reply.serial, has_shares=protocol == PROTOCOL)
+                    lacking = book.after(auditor, reply.serial)
                 if not lacking and not (has_news and len(reply.records) == PAGE):
                     break
             return True
@@ -136,8 +134,6 @@ class AuditKeeper:
         self.book = AuditBook()
         self.has_asked = False
         """Whether a bootstrap peer has answered in this phase, so that the book holds what the run knows."""
-        self.waiting = 0
-        """The strangers that wait for a seat at this server."""
         self._signer = signer
         self._disks = disks
         self._is_bootstrap = is_bootstrap
@@ -154,10 +150,9 @@ class AuditKeeper:
         self.book.load(self.read(FILE))
         self._saved = self.book.all()
         self._known = self.book.records(self._log.newest)
-        for protocol in (PROTOCOL, OLD_PROTOCOL) if self._is_bootstrap else ():
-            reply = partial(self._reply, has_shares=protocol == PROTOCOL)
+        if self._is_bootstrap:
             await serve_requests(
-                self._transport, protocol, Update, reply, admits=anybody, limit=LIMIT, timeout=PATIENCE
+                self._transport, PROTOCOL, Update, self._reply, admits=anybody, limit=LIMIT, timeout=PATIENCE
             )
         await self.refresh(self._log.newest.manifest.round.silence)  # A run can go on without a server.
         if self._signer.peer_id in self._transport.admission.dismissed:
@@ -230,7 +225,7 @@ class AuditKeeper:
         await self._act()
         return has_answer
 
-    async def _reply(self, peer: PeerId, request: Update, *, has_shares: bool) -> bytes:
+    async def _reply(self, peer: PeerId, request: Update) -> bytes:
         phase = self._log.newest
         auditor = auditor_of(phase)
         serial = request.serial if request.auditor == auditor else 0
@@ -241,13 +236,13 @@ class AuditKeeper:
             held = self.book.serial_of(auditor)
             await self._act()
             self._news.set()
-        records = self.book.after(auditor, serial, has_shares=has_shares)[:PAGE]
+        records = self.book.after(auditor, serial)[:PAGE]
         admission = self._transport.admission
         is_admitted = self._log.admits(peer, self._transport.passes) or peer == phase.first.owner
         may_read = is_admitted and admission.allows(peer, "credits/1")
         if not may_read and peer not in admission.dismissed:  # A removed node has to learn why.
             records = []
-        return encode(Update(auditor, held, records, self.waiting))
+        return encode(Update(auditor, held, records))
 
     async def _act(self) -> None:
         """Enforce the book, log what is new in it, and store it."""

@@ -26,7 +26,7 @@ CAUSES: dict[Cause, str] = {
     "repeated": "it states samples for which it has been credited before",
     "tokens": "it claims more tokens than its stated samples hold",
 }
-"""``replay`` is the cause of a failed spot check. It has its name from the method of atoll 0.9.0."""
+"""``replay`` is the cause of a failed spot check. The name is signed, and stored in audit books."""
 
 
 class FailedAudit(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -36,7 +36,7 @@ class FailedAudit(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_f
     outer_step: Natural
     cause: Cause
     score: Score = 0.0
-    """The share of the claimed work that was found, or 0 for a false statement. In atoll 0.9.0, it was a cosine."""
+    """The share of the claimed work that was found, or 0 for a false statement. Books of atoll 0.9.0 hold a cosine."""
     level: Score = 0.0
     """The score of honest work."""
 
@@ -89,7 +89,7 @@ class TrackRecord(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_f
 class ShortRecord(TrackRecord, frozen=True, tag="short"):
     """The record of an invited member whose work keeps being missed. It loses credit, but is not removed.
 
-    An auditor of atoll 0.10.0 signs it for anybody who seems to do less than two thirds of the claimed work.
+    A book that atoll 0.10.0 has stored can hold one for any member.
     """
 
     share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 1.0

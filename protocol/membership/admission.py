@@ -72,7 +72,7 @@ READ_ONLY = frozenset(
     | {"results/1", "license/1", "prompts/1", "consent/1", "last-vote/1", "outlook/1", "link/1"}
 )
 """The services that a guest may use. Every other service needs a badge."""
-HIDDEN = frozenset({"phases/1", "audits/1", "audits/2"})
+HIDDEN = frozenset({"phases/1", "audits/2"})
 """The public services that a private run keeps from strangers. ``manifest/1`` tells them to show a ticket."""
 EVERY = 10.0
 """Seconds between two comparisons of our entries with those of a bootstrap peer and of one other peer."""
@@ -197,7 +197,7 @@ class TicketAdmission(Admission):
         is_named = self.is_bootstrap(own) or self.book.admits(own, self.now())
         if own in self.servers.removed:
             return True
-        return self._is_refused_by_server and self._manifest.is_steerable and not is_named
+        return self._is_refused_by_server and not is_named
 
     def is_full(self, ticket: Ticket) -> bool:
         """Return whether a ticket's badges are taken, or the owner has closed it by banning its key."""

@@ -32,7 +32,7 @@ async def tell_resting(transport: Transport, servers: Iterable[PeerId]) -> None:
     """Tell the servers that this newcomer rests. Repeat that every :data:`TELL_EVERY` seconds."""
 
     async def tell(server: PeerId) -> None:
-        with contextlib.suppress(TransportError):  # A server of atoll 0.9.0 does not know this protocol.
+        with contextlib.suppress(TransportError):
             await ask(transport, server, PROTOCOL, None, bool, limit=32, timeout=TIMEOUT)
 
     await asyncio.gather(*map(tell, servers))

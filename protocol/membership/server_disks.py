@@ -83,7 +83,7 @@ async def full_disks(transport: Transport, servers: Iterable[PeerId]) -> list[st
     """Return a warning for each of the other servers that reports in time that its disk is full, or soon will be."""
     peers = [peer for peer in dict.fromkeys(servers) if peer != transport.peer_id]
     asking = (asyncio.wait_for(_ask_server(transport, peer), TIMEOUT) for peer in peers)
-    answers = await asyncio.gather(*asking, return_exceptions=True)  # Released servers do not serve forecasts.
+    answers = await asyncio.gather(*asking, return_exceptions=True)
     return [answer for answer in answers if isinstance(answer, str)]
 
 

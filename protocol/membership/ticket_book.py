@@ -34,20 +34,13 @@ class Page:
     """The ticket, unless only its revocation is known."""
     issue: Issue | None = None
     revocation: Revocation | None = None
-    seats: list[Badge] = field(default_factory=list)
-    """Holds :attr:`badges` under its released name."""
+    badges: list[Badge] = field(default_factory=list)
+    """The badges that count, earliest first, and one for each peer."""
     tenures: dict[str, Tenure] = field(default_factory=dict)
     """For a public ticket, the latest change of each peer's seat. A peer without one holds its seat."""
 
-    @property
-    def badges(self) -> list[Badge]:
-        """The badges that count, earliest first, and one for each peer."""
-        return self.seats
-
     def badge_of(self, peer: str) -> Badge | None:
         return next((badge for badge in self.badges if badge.claim.peer == peer), None)
-
-    seat_of = badge_of  # The released name.
 
 
 def _rank(badge: Badge) -> tuple[int, str, str, bytes, bytes]:
@@ -206,8 +199,6 @@ class TicketBook:
     def has_badge(self, peer: str, ticket: Ticket) -> bool:
         """Return whether ``peer`` has one of the ticket's badges, even if the ticket has ended."""
         return ticket.id in self._tickets_of.get(peer, ())
-
-    is_seated = has_badge  # The released name.
 
     def has_any_badge(self, peer: str) -> bool:
         return bool(self._tickets_of.get(peer))

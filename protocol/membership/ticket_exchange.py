@@ -31,24 +31,16 @@ _Digest = Annotated[bytes, msgspec.Meta(max_length=KEY_BYTES)]
 
 
 class Hello(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="hello"):
-    """The opener's first frame. Two fields keep their released names, and are read through the properties."""
+    """The opener's first frame."""
 
-    seat: Badge | Pass | None
+    badge: Badge | Pass | None
+    """The opener's badge. The later nodes of a box show their pass, because the badge belongs to its first node."""
     claim: Claim | None
     """The claim of a peer that has no badge. A bootstrap peer sends neither."""
-    wants_seat: bool
+    wants_badge: bool
+    """Whether the opener asks for one of its ticket's uses."""
     digest: _Digest
     """The digest of the opener's entries, or empty if it does not want to exchange them."""
-
-    @property
-    def badge(self) -> Badge | Pass | None:
-        """The opener's badge. The later nodes of a box show their pass, because the badge belongs to its first node."""
-        return self.seat
-
-    @property
-    def wants_badge(self) -> bool:
-        """Whether the opener asks for one of its ticket's uses."""
-        return self.wants_seat
 
 
 class Answer(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="answer"):
@@ -59,15 +51,10 @@ class Answer(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     """The acceptor's Unix time."""
     revocation: Revocation | None = None
     """The evidence for the refusal ``revoked``."""
-    seat: Badge | None = None
-    """Holds :attr:`badge` under its released name."""
+    badge: Badge | None = None
+    """The acceptor's own badge, or the badge that a bootstrap peer grants."""
     digest: _Digest = b""
     """The digest of the acceptor's entries if they are exchanged next, or else empty."""
-
-    @property
-    def badge(self) -> Badge | None:
-        """The acceptor's own badge, or the badge that a bootstrap peer grants."""
-        return self.seat
 
 
 class Waiting(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="waiting"):

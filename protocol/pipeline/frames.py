@@ -83,7 +83,7 @@ class Forward(_Frame, tag="forward", frozen=True):
 
 
 class PackedForward(Forward, tag="packed", frozen=True):
-    """A micro-batch whose sequences hold whole examples. Runs before protocol version 4 have none."""
+    """A micro-batch whose sequences hold whole examples."""
 
     positions: bytes
     """Each token's position in its example as little-endian int32, or -1 for padding."""
@@ -132,7 +132,7 @@ def payload_size(activations: Activations, values: int) -> int:
 def frame_limit(activations: Activations, shape: StepShape) -> int:
     """Return the size in bytes of the largest valid frame."""
     tokens = shape.tokens(0)
-    integers = 2 * tokens if shape.allows_positions else tokens
+    integers = 2 * tokens  # The tokens and their positions.
     return payload_size(activations, tokens * shape.width) + 4 * (max(integers, MAX_TENSORS) + shape.sums) + ENVELOPE
 
 
@@ -162,8 +162,6 @@ def check_values(frame: Forward | Backward, activations: Activations, shape: Ste
     targets = np.frombuffer(frame.targets, "<i4")
     if targets.min() < IGNORED or targets.max() >= shape.vocabulary:
         raise PeerMisbehaved(f"a target outside the vocabulary of {shape.vocabulary} tokens")
-    if isinstance(frame, PackedForward) and not shape.allows_positions:
-        raise PeerMisbehaved("positions, which the run's protocol version does not allow")
     if isinstance(frame, PackedForward) and not _are_positions(frame.positions, tokens, shape.context):
         raise PeerMisbehaved("positions that do not count the tokens of examples")
 

@@ -37,7 +37,7 @@ def first_frames(step: int, parts: list[bytes], shape: StepShape) -> list[Forwar
 
 
 def _positions(frame: Forward) -> tuple[bytes, ...]:
-    """Return the optional argument of a pass, which a :class:`Compute` for older runs need not accept."""
+    """Return the optional argument of a pass, which only a micro-batch of whole examples has."""
     return (frame.positions,) if isinstance(frame, PackedForward) else ()
 
 

@@ -132,7 +132,7 @@ class Lineage:
     def save(self) -> None:
         """Write the anchor to disk. Raises one of :data:`~atoll.protocol.base.disk.REFUSED` if the write fails."""
         with self._guard:
-            # Without a delegated anchor the file has two fields, which every version reads.
+            # Without a delegated anchor the file has two fields.
             data = msgspec.msgpack.encode([self.sealed, self._roots, *([self.delegated] if self.delegated else [])])
         self._disk.write(ANCHOR_FILE, [data, blake3(data).digest()])
 

@@ -14,6 +14,7 @@ import msgspec
 
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import AtollError, TransportError
+from atoll.protocol.base.retry import RetryDelay
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.membership.names import NameBook, fetch_names, read_names
 from atoll.protocol.phases.gossip import PhaseGossip
@@ -66,7 +67,8 @@ class CreditKeeper:
         """For each stage, the newest tally that lacked nothing. A recount starts there."""
         self._gaps: dict[int, list[Place]] = {}
         """For each stage, the commits that its last recount lacked. Another is useless until one of them arrives."""
-        self._retry_at, self._pause = -math.inf, RETRY[0]
+        self._retry_at = -math.inf
+        self._retry = RetryDelay(*RETRY)
         self._answering = asyncio.Lock()
         self._is_failing = False
 
@@ -127,7 +129,7 @@ class CreditKeeper:
             newcomers -= names.keys()
         if has_new_gap or newcomers:
             self._retry_at = min(self._retry_at, self._transport.now() + RETRY[0])
-            self._pause = RETRY[0]
+            self._retry.reset()
 
     def _note_complete(self) -> None:
         self._last_complete |= {stage: tally for stage, tally in self._tallies.items() if not tally.missing}
@@ -143,7 +145,7 @@ class CreditKeeper:
     async def _complete(self) -> None:
         """Look for the tokens and the names that the folder lacks."""
         transport, ledger, before = self._transport, self._ledger(), self._tallies
-        self._retry_at, self._pause = transport.now() + self._pause, min(2 * self._pause, RETRY[1])
+        self._retry_at = transport.now() + self._retry.next()
         own = Credits(before, await aside(partial(read_names, [self._folder])))
         if _findable(own):
             own.tallies = await aside(lambda: {stage: self._recount(ledger, stage) for stage in before})

@@ -33,7 +33,6 @@ from .messages import (
     Request,
     Status,
     TimedCommit,
-    encode_status,
     public_reason,
 )
 from .named_metrics import is_metric_name
@@ -299,7 +298,7 @@ class Feed:
                 self._is_reading = False
         if self._is_over_budget():
             return None
-        frame = encode_status(response) if isinstance(response, Status) else encode(response)
+        frame = encode(response)
         self._spend(len(frame) / BYTES_PER_SECOND)
         return frame
 

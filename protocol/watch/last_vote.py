@@ -32,5 +32,5 @@ async def is_divergence_remembered(transport: Transport, servers: Iterable[PeerI
         asyncio.wait_for(ask(transport, server, PROTOCOL, None, tuple[bool], limit=16, timeout=TIMEOUT), TIMEOUT)
         for server in dict.fromkeys(servers)
     )
-    answers = await asyncio.gather(*asking, return_exceptions=True)  # Released servers do not serve it.
+    answers = await asyncio.gather(*asking, return_exceptions=True)
     return (True,) in answers

@@ -9,7 +9,7 @@ from typing import Annotated
 import msgspec
 
 from atoll.protocol.base.printable import printable
-from atoll.protocol.wire.messages import Head, Natural, Ratio, encode
+from atoll.protocol.wire.messages import Head, Natural, Ratio
 from atoll.protocol.wire.peer_records import MAX_NAME, Record, State
 
 from .links import LinkStatus
@@ -47,7 +47,7 @@ class GetStatus(_Message, frozen=True, tag="status?"):
 
 
 class GetReport(GetStatus, frozen=True, tag="report?"):
-    """Requests a :class:`Status` with :class:`Details`. Peers of version 0.2.0 close the stream instead."""
+    """Requests a :class:`Status` with :class:`Details`."""
 
 
 class GetCommits(_Message, frozen=True, tag="commits?"):
@@ -141,12 +141,6 @@ def known_reachability(status: Status | None, record: Record | None) -> bool | N
     if record.reachable and record.state != "serving":
         return None
     return record.reachable
-
-
-def encode_status(status: Status) -> bytes:
-    """Encode a status without the last two fields if they are unset, because monitors of version 0.2.0 refuse them."""
-    unset = 0 if status.details is not None else 1 if status.phase else 2
-    return encode(("status", *msgspec.structs.astuple(status)[: -unset or None]))
 
 
 class TimedCommit(_Message, frozen=True):

@@ -51,7 +51,7 @@ async def serve_outlook(
 
 
 async def ask_outlook(transport: Transport, servers: Iterable[PeerId]) -> Outlook | None:
-    """Return the outlook of the first other server that has one. Released servers have none."""
+    """Return the outlook of the first other server that has one."""
 
     async def ask_server(peer: PeerId) -> Outlook | None:
         (outlook,) = await ask(transport, peer, PROTOCOL, None, tuple[Outlook | None], limit=LIMIT, timeout=TIMEOUT)

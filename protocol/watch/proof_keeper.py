@@ -14,6 +14,7 @@ import msgspec
 from atoll.protocol.base.aio import Tasks, Wakeup
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import PeerMisbehaved, StreamClosed, TransportError
+from atoll.protocol.base.retry import RetryDelay
 from atoll.protocol.phases.gossip import PhaseGossip
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import Signer
@@ -90,7 +91,7 @@ class ProofKeeper:
         now = self._transport.now
         tick = peer.manifest.round.silence / 2
         ask_at = now()
-        pause = tick
+        delay = RetryDelay(tick, IDLE_ASKS_EVERY)
         last_activity: tuple[int, bool] | None = None
         while peer.island is not None and peer.manifest.round.robust:
             activity = (peer.contributed, peer.state == "averaging")
@@ -98,12 +99,11 @@ class ProofKeeper:
             if activity != last_activity or peer.may_coordinate:
                 last_activity = activity
                 ask_at = now()
-                pause = tick
+                delay.reset()
             if now() >= ask_at:
                 listed = await lies.ask_lies(self._transport, self._gossip.bootstrap)
                 self._listed |= {lie.peer for lie in listed}
-                ask_at = now() + pause
-                pause = min(2 * pause, IDLE_ASKS_EVERY)
+                ask_at = now() + delay.next()
             liars = {*self._listed, *self._lies}
             if liars:  # The peer is told again and again, because a box can gain nodes at any time.
                 peer.exclude(sorted(liars))

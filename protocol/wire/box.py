@@ -61,9 +61,8 @@ def open_pass(run_id: bytes, peer: str, data: bytes) -> Pass | None:
 # --- in rosters
 
 
-def with_pass(box_pass: bytes, seat: bytes) -> bytes:
+def with_pass(box_pass: bytes, badge: bytes) -> bytes:
     """Return :attr:`.messages.Member.badge` for a peer with this pass and this encoded badge. Either may be empty."""
-    badge = seat  # The argument keeps its released name.
     return encode((box_pass, badge)) if box_pass else badge
 
 

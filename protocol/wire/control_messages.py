@@ -124,7 +124,7 @@ class Refuse(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     def passing(cls, head: Head, failures: int) -> Refuse:
         """Return the notice that the sender has failed so often to coordinate on ``head``, and passes its turn.
 
-        The count takes the place of the nonce, so earlier releases ignore it as the answer to an unknown call.
+        The count takes the place of the nonce. A random nonce is almost never that small.
         """
         return cls(min(failures, MAX_FAILURES).to_bytes(16, "big"), head)
 

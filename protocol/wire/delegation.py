@@ -79,7 +79,7 @@ def _anchor_bytes(delegation: Delegation, anchor: Anchor) -> bytes:
 
 
 def grant(delegation: Delegation, owner: Signer, *, pausing: bool = False) -> Grant:
-    """Sign a delegation with the owner's key. With ``pausing``, the delegate may also pause a steerable run."""
+    """Sign a delegation with the owner's key. With ``pausing``, the delegate may also pause the run."""
     return Grant(delegation, owner.sign(_delegation_bytes(delegation, pausing)))
 
 

@@ -101,8 +101,6 @@ class Member(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
         """The encoded :class:`.ticket.Badge` in a run with tickets. A box's node adds its pass (:mod:`.box`)."""
         return self.nonce[16:]
 
-    seat = badge  # The released name.
-
     @property
     def scales(self) -> tuple[float, ...]:
         """How far it has moved each kind of selective tensor (:mod:`atoll.protocol.diloco.selective`), if it says."""
@@ -135,7 +133,7 @@ else:
 def with_scales(member: Member, scales: tuple[float, ...], trained: Trained | None = None) -> Member:
     """Return a member with these scales, and with a statement if one is given or it has one.
 
-    The result has no unused elements. Without either, it is a plain member, which is encoded as in older protocols.
+    The result has no unused elements. Without either, it is a plain member.
     """
     fields = msgspec.structs.astuple(member)[: len(Member.__struct_fields__)]
     trained = trained or member.trained

@@ -86,7 +86,7 @@ class Record(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
 
 
 class BoxRecord(Record, frozen=True):
-    """The record of a node of a box, which has one more element. Runs before protocol version 4 have none."""
+    """The record of a node of a box, which has one more element."""
 
     box_pass: Annotated[bytes, msgspec.Meta(max_length=MAX_PASS)] = b""
 
@@ -139,15 +139,13 @@ def published_name(name: str) -> str:
 def seal_record(record: Record, signer: Signer) -> bytes:
     """Sign and encode a record in at most :data:`MAX_RECORD` bytes.
 
-    Addresses that cannot be dialled are omitted, and the last ones are dropped until the record fits. The name
-    becomes its :func:`published_name`.
+    Addresses that cannot be dialled are omitted, and the last ones are dropped until the record fits.
 
     Raises:
         ValueError: Other peers would reject the record.
     """
     if record.peer != signer.peer_id:
         raise ValueError(f"expected a record of {signer.peer_id}, found one of {record.peer}")
-    record = msgspec.structs.replace(record, name=published_name(record.name))
     if signer.box_pass:
         record = BoxRecord(**msgspec.structs.asdict(record) | {"box_pass": signer.box_pass})
     addresses = [address for address in record.addresses if len(address) <= 256 and is_multiaddr(address)]

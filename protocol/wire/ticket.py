@@ -33,9 +33,9 @@ MAX_BOOTSTRAP_PEERS = 8
 """The most bootstrap peers that one ticket names."""
 MAX_LABEL = 64
 MAX_SPEED = 4
-"""The largest speed allowance before protocol version 5."""
+"""The largest speed allowance in stored runs of protocol 4."""
 MAX_GRANT = 1000
-"""The largest speed allowance since protocol version 5."""
+"""The largest speed allowance."""
 MAX_SERIAL = 1 << 32
 """The most changes of one seat. It is even, so that a seat can always be given back."""
 LATEST = 253_402_300_799
@@ -80,7 +80,7 @@ class Ticket(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
 
 
 class ExtendedTicket(Ticket, frozen=True):
-    """A ticket with one more element, which only those with a speed above 1 have. Released versions reject it."""
+    """A ticket with one more element, which only those with a speed above 1 have."""
 
     granted: Annotated[int, msgspec.Meta(ge=2, le=MAX_GRANT)] | None = None
 
@@ -173,7 +173,7 @@ def tag_of(peer: str) -> bytes:
 
 
 def _signed_bytes(kind: type[_Signed], run_id: bytes, fields: tuple[object, ...]) -> bytes:
-    name = "seat" if kind is Badge else kind.__name__.lower()  # Released peers sign a badge under this name.
+    name = "seat" if kind is Badge else kind.__name__.lower()  # Stored badges are signed under this name.
     return f"atoll {name} 1\0".encode() + run_id + encode(fields)
 
 
@@ -292,7 +292,7 @@ class Invitation:
             uses: The number of identities that it admits.
             expires: The Unix time at which it ends.
             secret: The 32-byte seed of its key. The default is random.
-            speed: Its allowance. Above 1, the run must have protocol 4, and above :data:`MAX_SPEED` protocol 5.
+            speed: Its allowance, up to :data:`MAX_GRANT`.
         """
         secret = secrets.token_bytes(_SECRET) if secret is None else secret
         tags = tuple(map(tag_of, bootstrap_peers))[:MAX_BOOTSTRAP_PEERS]

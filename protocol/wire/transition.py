@@ -66,7 +66,7 @@ class Transition(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fi
 
 
 _DIGIT = rf"([0-9]|[^\x00-\x7f{UNPRINTABLE}])"
-"""Releases up to 0.7.0 accept the digits of every script that their Python knows. This includes all of those."""
+"""An announcement in a phase log of atoll 0.7.0 or earlier can hold the digits of any script."""
 
 
 class Announcement(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="announcement"):

@@ -130,7 +130,7 @@ class Dht(ABC):
 DHT_READ, DHT_WRITE = "dht/read", "dht/write"
 """The names under which the DHT asks :meth:`Admission.allows`. To write is also to be a DHT node."""
 
-PUBLIC = frozenset({"admission/1", "manifest/1", "phases/1", "audits/1", "audits/2", "/atoll/run/1"})
+PUBLIC = frozenset({"admission/1", "manifest/1", "phases/1", "audits/2", "/atoll/run/1"})
 """The services that need no ticket, and that a dismissed peer may still use."""
 
 
@@ -155,8 +155,8 @@ class Admission:
         bootstrap_peers: The bootstrap peers of the run address.
     """
 
-    seat = b""
-    """Holds :attr:`badge` under its released name, which a subclass may set."""
+    badge = b""
+    """The proof of admission that this peer puts into rosters, which is empty in a run without tickets."""
     servers = Servers()
 
     def __init__(
@@ -172,15 +172,6 @@ class Admission:
         self._numbers = itertools.count()
         self._refusal: AtollError | None = None
         self._is_refused = asyncio.Event()
-
-    @property
-    def badge(self) -> bytes:
-        """The proof of admission that this peer puts into rosters, which is empty in a run without tickets."""
-        return self.seat
-
-    @badge.setter
-    def badge(self, encoded: bytes) -> None:
-        self.seat = encoded
 
     def is_bootstrap(self, peer: str) -> bool:
         """Return whether the run address or the owner's newest transition names ``peer``, unless it was removed."""

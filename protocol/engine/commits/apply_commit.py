@@ -267,11 +267,10 @@ class CommitApplier:
         fields: dict[str, Any] = {}
         if self._manifest.round.robust:
             fields["clipped"] = clipped_of(body)
-        if self._manifest.protocol >= 5:
-            counted = merged_shares_of(body, self._manifest).get(self._me)
-            if counted is not None:
-                fields["counted"] = counted.share
-                fields["limit"] = counted.limit
+        counted = merged_shares_of(body, self._manifest).get(self._me)
+        if counted is not None:
+            fields["counted"] = counted.share
+            fields["limit"] = counted.limit
         if self._manifest.batch and self._island is not None:
             fields["batch"] = round(self._context.rosters.batch, 2)
         if body.seal.slow:

@@ -122,9 +122,9 @@ class PastRosters:
     # --- who takes part
 
     def note(self, roster: Roster) -> None:
-        """Remember the members of a committed roster, and in a run with allowances also their limits and turns."""
+        """Remember the members of a committed roster, and in a robust run also their limits and turns."""
         self.members = roster.members
-        if not self._rules.is_guarded:
+        if not self._rules.robust:
             return
         self._note_contributors(roster)
         for member in roster.members:
@@ -154,13 +154,13 @@ class PastRosters:
         def last_turn(peer: PeerId) -> float:
             return self._turns.get(peer, {}).get(fragment, float("-inf"))
 
-        # Anybody can report many tokens, so in runs with seats or allowances they only break ties between peers that
+        # Anybody can report many tokens, so in robust runs and those with seats they only break ties between peers that
         # have waited equally long.
         if self._manifest.has_seats:
             # The peers that do not fit stand by, so the members of the last roster keep their seats.
             seated = {member.peer for member in self.members}
             return sorted(live, key=lambda peer: (peer not in seated, last_turn(peer), -live[peer].tokens))
-        if self._rules.is_guarded:
+        if self._rules.robust:
             return sorted(live, key=lambda peer: (live[peer].tokens == 0, last_turn(peer), -live[peer].tokens))
         return sorted(live, key=lambda peer: -live[peer].tokens)
 
@@ -171,7 +171,7 @@ class PastRosters:
 
         With multiples of 2, reports of 100, 100 and 900 tokens count as 100, 100 and 200.
         """
-        if not self._rules.is_guarded or self._rules.by != "tokens":
+        if not self._rules.robust or self._rules.by != "tokens":
             return list(reports.values())
         default_multiple = max(self._rules.allowance, OPEN_SPEED if self._rules.nodes else 1)
         multiples = [self._token_multiples.get(peer, default_multiple) for peer in reports]
@@ -205,7 +205,7 @@ class PastRosters:
         """Record the work, the suspects and who yields a seat after a commit, and size this peer's batch by them."""
         manifest = self._manifest
         is_by_tokens = self._rules.by == "tokens"
-        if manifest.protocol < 5 or not (manifest.batch or is_by_tokens):
+        if not (manifest.batch or is_by_tokens):
             return
         self.yielding = ""
         if body.chunks:
@@ -222,8 +222,6 @@ class PastRosters:
             # round for leases all members stay, because all state 0 tokens, and one that trains may need no samples.
             trainers = [member for member in trainers if member.weight or member.want]
         self._resize_batch(trainers)
-
-    divide = note_commit  # The released name.
 
     def anticipate(self, roster: Roster) -> None:
         """Size this peer's batch by the first roster with work, instead of waiting for the longest round of the run."""
@@ -358,8 +356,8 @@ class PastRosters:
 
     def stretch(self) -> float:
         """Return the next round's tokens as a multiple of the planned ones: below 1 if earlier rounds had too many."""
-        if self._manifest.protocol < 5 or self._context.replica is None:
-            return 1.0  # Older runs keep the size of their rounds.
+        if self._context.replica is None:
+            return 1.0
         position = self._context.replica.position
         tokens = position.tokens - self._disbelieved
         return stretch_of(position.head.outer_step, tokens, self._manifest, self._steps_per_round)

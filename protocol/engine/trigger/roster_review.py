@@ -30,9 +30,9 @@ def is_early(context: Context, members: Sequence[Member], share: float) -> bool:
         return False  # Rounds for leases and the closing rounds need no particular amount of work.
     if rules.by == "steps":
         return _has_too_few_steps(context, contributors, share)
-    if rules.by == "tokens" and rules.is_guarded:
+    if rules.by == "tokens" and rules.robust:
         return _has_too_few_tokens(context, contributors, share)
-    return False  # By time, or by tokens without allowances, only the coordinator can tell.
+    return False  # By time, or by tokens without robust merging, only the coordinator can tell.
 
 
 def _has_too_few_steps(context: Context, contributors: list[Member], share: float) -> bool:

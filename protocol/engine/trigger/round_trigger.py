@@ -155,7 +155,7 @@ class RoundTrigger:
 
         # Only the work that the round will average makes it due, so leave out the peers that will not fit into it.
         group = live
-        if len(live) > self._rules.max_group and self._manifest.protocol >= 5:
+        if len(live) > self._rules.max_group:
             in_turn = self._rosters.in_turn(live, context.fragment)
             group = {peer: live[peer] for peer in in_turn[: self._rules.max_group]}
         if self._manifest.has_seats:

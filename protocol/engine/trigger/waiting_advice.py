@@ -34,7 +34,7 @@ class WaitingAdvice:
         """Warn once if a run that expects many peers has had too few for a long time."""
         quorum = self._context.manifest.round.quorum
         now = self._context.transport.now()
-        if present >= quorum or quorum <= 2 or not self._context.manifest.is_steerable:
+        if present >= quorum or quorum <= 2:
             self._below_quorum_since = None
         elif self._below_quorum_since is None:
             self._below_quorum_since = now

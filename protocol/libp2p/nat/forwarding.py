@@ -140,8 +140,6 @@ class Forwarding:
         found = await router.entry(outside_port)
         if found is None:
             await self._forward_unlisted(router, outside_port, wanted)
-        elif found.label == LABEL and not self._is_own(outside_port, found, wanted):
-            await self._replace_unnamed(router, outside_port, found, wanted)
         elif not self._is_own(outside_port, found, wanted):
             if not found.leads_to(wanted):  # An entry that the user has made for this peer serves as it is.
                 raise _taken(outside_port, found)
@@ -167,19 +165,6 @@ class Forwarding:
             # Only a request restores the port after the router's restart. A conflict is with our own entry.
             with suppress(PortConflict):
                 await self._write(router, outside_port, wanted)
-
-    async def _replace_unnamed(self, router: Router, outside_port: int, found: Entry, wanted: Entry) -> None:
-        """Write over an entry of release 0.8.0, if the router allows it. It names no peer, so never delete it."""
-        try:
-            await self._write(router, outside_port, wanted)
-        except PortConflict:
-            raise _taken(outside_port, found) from None
-        log.warning(
-            "replaced the router's entry for TCP port %d, which an older atoll made for %s; if that still runs there, "
-            "choose another port",
-            outside_port,
-            printable(found.host, 45),
-        )
 
     def _is_own(self, outside_port: int, found: Entry, wanted: Entry) -> bool:
         """Return whether an entry is this peer's. Another machine in the home may run atoll too."""

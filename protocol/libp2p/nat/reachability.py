@@ -20,6 +20,7 @@ from typing import Annotated, Protocol
 import msgspec
 
 from atoll.protocol.base.errors import AtollError
+from atoll.protocol.base.retry import RetryDelay
 from atoll.protocol.base.stall_detector import HoldUps
 from atoll.protocol.wire.connection import is_circuit
 from atoll.protocol.wire.messages import encode
@@ -51,7 +52,7 @@ TURNS = 2
 AGAIN = 15.0
 """Seconds until the next check when the last one contradicted the belief."""
 UNANSWERED = (5.0, 120.0)
-"""Initial and maximum seconds between inconclusive checks; the delay doubles. Older versions never answer."""
+"""Initial and maximum seconds between inconclusive checks; the delay doubles."""
 EVERY = 300.0
 """Seconds until the next check when the belief was confirmed. Port forwarding and firewalls rarely change."""
 HELD_UP = 1.0
@@ -261,7 +262,7 @@ class Belief:
     sure: bool = False
     """Whether any check has confirmed or changed the belief yet."""
     _against: int = field(default=0, repr=False)
-    _silent: float = field(default_factory=lambda: UNANSWERED[0], repr=False)
+    _retry: RetryDelay = field(default_factory=lambda: RetryDelay(*UNANSWERED), repr=False)
 
     def take(self, found: bool | None) -> bool:
         """Record the result of a check, and return whether the belief changed or was confirmed for the first time."""
@@ -281,9 +282,8 @@ class Belief:
     def pause(self, found: bool | None) -> float:
         """Return the seconds until the next check, given the result of the last one."""
         if found is None:
-            pause, self._silent = self._silent, min(2 * self._silent, UNANSWERED[1])
-            return pause
-        self._silent = UNANSWERED[0]
+            return self._retry.next()
+        self._retry.reset()
         return AGAIN if self._against else EVERY
 
 
@@ -456,7 +456,7 @@ class ReachabilityWatch:
                 stream = await self._transport.open(peer, PROTOCOL, timeout=PATIENCE)
                 answer = await ask_over(stream, encode(Dial(self.ports)), Dialled, limit=FRAME_LIMIT, timeout=PATIENCE)
         except (AtollError, TimeoutError):
-            return None  # for example, an older version without this protocol
+            return None
         if not answer.seen:
             self._witnesses -= 1
         return None if answer.found is None else Answer(answer.found, answer.seen)

@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any
 
 from atoll.protocol.base.errors import AtollError, PeerUnreachable, TransportError
+from atoll.protocol.base.retry import RetryDelay
 from atoll.protocol.wire.address import Multiaddr
 from atoll.protocol.wire.connection import is_circuit
 from atoll.protocol.wire.transport import PeerId
@@ -283,12 +284,12 @@ class RelayClient:
         if not hole_punch.tcp_listeners(self._supervisor.options.listen):
             return
         address = str(replace(Multiaddr.parse(item.addresses[0]), relay=item.peer))
-        delay = _RETRY[0]
+        delay = RetryDelay(*_RETRY)
         while True:
             try:
                 if item.reason is not None or item.peer not in await self._supervisor.current().peers():
-                    delay = _RETRY[0]
-                    await asyncio.sleep(delay / 4)
+                    delay.reset()
+                    await asyncio.sleep(_RETRY[0] / 4)
                     continue
                 await self._hold(item.peer, address)
             except (TransportError, TimeoutError) as error:
@@ -297,10 +298,10 @@ class RelayClient:
                 self._reserved.pop(address, None)
                 raise
             if self._reserved.get(address) == math.inf:
-                self._reserved[address], delay = self._clock() + _STILL_ANNOUNCED, _RETRY[0]
+                self._reserved[address] = self._clock() + _STILL_ANNOUNCED
+                delay.reset()
                 item.wake.set()
-            await asyncio.sleep(delay)
-            delay = min(2 * delay, _RETRY[1])
+            await asyncio.sleep(delay.next())
 
     async def _hold(self, relay: PeerId, address: str) -> None:
         """Ask for a reservation, and answer its circuits until it ends."""

@@ -18,6 +18,7 @@ from atoll.protocol.base.errors import (
     TransportError,
 )
 from atoll.protocol.base.proxy_login import LoginRefused
+from atoll.protocol.base.retry import RetryDelay
 from atoll.protocol.libp2p.dht.node import HivemindDht
 from atoll.protocol.wire.address import Multiaddr
 from atoll.protocol.wire.transport import PeerId, Stream
@@ -111,7 +112,7 @@ class Discovery:
 
     async def keep(self, item: BootstrapPeer) -> None:
         """Ping one bootstrap peer until cancelled, with exponential backoff while it does not answer."""
-        delay = _SEED_RETRY[0]
+        delay = RetryDelay(*_SEED_RETRY)
         while True:
             await self.supervisor.up.wait()
             item.wake.clear()
@@ -123,13 +124,12 @@ class Discovery:
                 if before is not None:
                     log.info("reached the bootstrap peer %s", item.peer)
                     await self.dht.explore()
-                delay = _SEED_RETRY[0]
+                delay.reset()
                 pause = SEED_EVERY
             else:
                 if before != item.reason:
                     log.info("cannot reach the bootstrap peer %s: %s", item.peer, item.reason)
-                pause = delay
-                delay = min(2 * delay, _SEED_RETRY[1])
+                pause = delay.next()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause * self._jitter.uniform(0.8, 1.2)):
                     await item.wake.wait()
