@@ -138,14 +138,14 @@ CHURN = $(BIN)/python -m tests.churn --jobs $$($(BIN)/python -c 'from atoll.prot
 EVERY_FAULT = $(CHURN) --tickets --archive --unequal --peers 4..5 --rounds 8 --step-time 0.5 --vary --computing 2 \
     --faults all,hang,lost-disk,full-disk
 CHANGES = $(CHURN) --changes 2 --unequal --peers 4 --vary --step-time 0.5
-PROTOCOL_3 = $(CHURN) --protocol 3 --rounds 25 --step-time 0.5 --vary
+UNPLANNED = $(CHURN) --unplanned --rounds 25 --step-time 0.5 --vary
 
 .PHONY: churn
 churn: $(STAMP) ## simulate swarms under every kind of fault, with a fixed set of seeds
 	$(CHURN) --scenario ordinary --rounds 4 --seed 6
 	$(EVERY_FAULT) --seed 3
 	$(CHANGES) --seed 3
-	$(PROTOCOL_3) --peers 4..8 --overlap 20 --fragments 4 --seed 1
+	$(UNPLANNED) --peers 4..8 --overlap 20 --fragments 4 --seed 1
 
 .PHONY: churn-long
 churn-long: $(STAMP) ## simulate the larger swarms and further fixed seeds, which CI runs only at night
@@ -157,9 +157,9 @@ churn-long: $(STAMP) ## simulate the larger swarms and further fixed seeds, whic
 	$(CHANGES) --seed 5
 	$(CHURN) --peers 16 --planned 2 --rounds 2 --step-time 0.5 --faults= --seed 1 --strict
 	$(CHURN) --peers 3 --planned 8 --rounds 4 --seed 1
-	$(CHURN) --protocol 4 --changes 3 --peers 4..5 --vary --seed 4
-	$(PROTOCOL_3) --peers 3..8 --seeds 1..4
-	$(PROTOCOL_3) --peers 4..8 --overlap 20 --fragments 4 --seed 2
+	$(CHURN) --unplanned --changes 3 --peers 4..5 --vary --seed 4
+	$(UNPLANNED) --peers 3..8 --seeds 1..4
+	$(UNPLANNED) --peers 4..8 --overlap 20 --fragments 4 --seed 2
 
 # The seeds of one night are the date followed by three digits, so no two nights share one.
 FRESH = $(CHURN) --peers 4..6 --rounds 12 --step-time 0.5 --vary --faults all,hang,lost-disk,full-disk --archive --unequal

@@ -35,7 +35,6 @@ GROUPS = (
     ("no overlap", "overlap"),
     ("one fragment", "fragments"),
     ("open", "tickets"),
-    ("one phase", "phases"),
     ("no checks", "checks"),
 )
 """A run has one feature of each group. Several GPUs and the relay are no settings of a run, but of its nodes."""
@@ -50,10 +49,8 @@ SETTINGS = {
     "overlap": {"round.overlap": 1},
     "fragments": {"round.fragments": 2},
     "tickets": {"access.admit": "ticket"},
-    "one phase": {"access.steerable": False},
-    "phases": {"access.steerable": True},
-    "no checks": {"round.check": False},
-    "checks": {"round.robust": True, "round.check": True},
+    "no checks": {"round.robust": False},
+    "checks": {"round.robust": True},
 }
 WORDS = {"other architectures": "gpt2", "own module": "your own", "rounds by time": '"time"', "QLoRA": "LoRA"}
 """How an error names a feature, unless it uses the feature's name."""

@@ -1,4 +1,4 @@
-"""Makes the manifest of a seed: that of a new run, or with ``--protocol`` one that has only the named features."""
+"""Makes the manifest of a seed: that of a new run, or with ``--unplanned`` one that has only the named features."""
 
 from __future__ import annotations
 
@@ -31,12 +31,8 @@ FIXED = ("quorum", "max_group", "silence", "overlap", "fragments", "merge", "sta
 
 def manifest_of(args, settings, seed) -> Manifest:
     """Return the unsigned manifest of a seed. Raises :class:`AtollError` if the options contradict each other."""
-    if args.protocol is not None:
-        run = older_run(settings, args.max_group or MAX_GROUP, seed, args.params)
-        needed = max(run.protocol, 3 * args.tickets, 4 * bool(args.changes))
-        if needed > args.protocol:
-            raise ManifestError(f"they need --protocol {needed}")
-        return run
+    if args.unplanned:
+        return unplanned_run(settings, args.max_group or MAX_GROUP, seed, args.params)
     run = new_run(**host_options(args, settings))
     if run.stages.count > 1:
         raise ManifestError("a new run is simulated without stages; `python -m bench.stages churn` has them")
@@ -99,8 +95,8 @@ def _with_simulated_weights(run: Manifest) -> Manifest:
     return run.replace(state={"theta0": digest.hex()})
 
 
-def older_run(settings: dict[str, Any], max_group: int, seed: int, parameters: int) -> Manifest:
-    """Return a manifest with exactly these settings, and the lowest protocol version that has them."""
+def unplanned_run(settings: dict[str, Any], max_group: int, seed: int, parameters: int) -> Manifest:
+    """Return a manifest with exactly these settings."""
     steps, peers = settings["inner_steps"], settings["peers"]
     rules = {
         "inner_steps": steps,
@@ -144,5 +140,5 @@ def older_run(settings: dict[str, Any], max_group: int, seed: int, parameters: i
     outer = {"optimizer": "delayed-nesterov", "period": groups} if groups > 1 else {}
     if settings.get("robust"):
         rules["robust"], outer = True, {"group_scaling": True}
-        rules["allowance"], rules["check"] = settings.get("allowance", 0), settings.get("check", False)
+        rules["allowance"] = settings.get("allowance", 1)
     return manifest(parameters=parameters, round=rules, outer=outer, state=state, codec=codec, budget={"rounds": 10**6})

@@ -10,7 +10,6 @@ from bench.support.options import above_zero, at_least, output
 
 from atoll.protocol.base.errors import AtollError
 from atoll.protocol.diloco.overlap import Merge
-from atoll.protocol.rules.versions import NEWEST_PROTOCOL
 
 from ..commands import add_faults
 from ..simulated.schedules import KINDS, NAMED
@@ -59,16 +58,15 @@ def _add_run(add) -> None:
         + "; ".join(f"{name}: {scenario.about}" for name, scenario in SCENARIOS.items()),
     )
     add(
-        "--protocol",
-        type=int,
-        choices=range(1, NEWEST_PROTOCOL + 1),
-        help="instead of a new run: only the features that other options name, up to this protocol version",
+        "--unplanned",
+        action="store_true",
+        help="instead of a run that `atoll host` plans: a manifest with only the features that other options name",
     )
     add("--planned", type=at_least(1), help="the number of peers that a new run is planned for [by the seed]")
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="set a field of a new run, as in `atoll host`")
     add("--params", type=at_least(1), help="the model's parameters [about 16384, or 128 in a plain swarm]")
     add("--inner-steps", type=at_least(1), default=20)
-    add("--overlap", type=at_least(0), help="round.overlap; with --protocol and --vary, the most that is drawn")
+    add("--overlap", type=at_least(0), help="round.overlap; with --unplanned and --vary, the most that is drawn")
     add("--merge", choices=[str(rule) for rule in Merge])
     add("--fragments", type=at_least(1))
     add("--quorum", type=at_least(1))
@@ -77,14 +75,13 @@ def _add_run(add) -> None:
     add("--stale", choices=["keep", "shorten", "drop"])
     add("--robust", action="store_true", help="use robust merging and group scaling, and let one peer send bad updates")
     add("--allowance", type=at_least(1), help="--robust with this allowance and a majority quorum")
-    add("--check", action="store_true", help="--robust, and members check the reducers")
     add("--tickets", action="store_true", help="admit by ticket; without --changes, one expires and one is revoked")
     add("--archive", action="store_true", help="add an archive that crashes, and finally erase every node's disk")
     add("--changes", type=at_least(0), default=0, metavar="N", help="run until the owner has made N changes")
 
 
 def _add_swarm(add) -> None:
-    add("--swarm", choices=list(PARAMETERS), help="plain: symmetric links, no relay [home, or plain with --protocol]")
+    add("--swarm", choices=list(PARAMETERS), help="plain: symmetric links, no relay [home, or plain with --unplanned]")
     add("--peers", type=span, default=(8, 8), metavar="N|A..B", help="the peers that come; seeds take a range in turn")
     add("--open", type=at_least(0), metavar="N", help="the peers with an open port [by the seed, up to a third]")
     add("--punches", type=at_least(0, float), metavar="SHARE", help="the pairs that can punch a hole [by the seed]")
@@ -120,7 +117,7 @@ def _add_swarm(add) -> None:
     )
     add("--every", type=above_zero, help="the mean seconds between faults [one in 20 rounds for each peer]")
     add("--back", type=at_least(0, float), help="the mean seconds until a fault ends [two rounds]")
-    add("--vary", action="store_true", help="draw the latency and the faults' pace, and with --protocol the rules too")
+    add("--vary", action="store_true", help="draw the latency and the faults' pace, and with --unplanned the rules too")
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -178,10 +175,10 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     args = parser.parse_args(arguments)
     if args.scenario is not None:
         return _with_scenario(parser, args, sys.argv[1:] if arguments is None else arguments)
-    args.swarm = args.swarm or ("home" if args.protocol is None else "plain")
+    args.swarm = args.swarm or ("plain" if args.unplanned else "home")
     args.params = args.params or PARAMETERS[args.swarm]
     is_home, seeds = args.swarm == "home", args.seeds or [args.seed]
-    drawn = ["latency", "every", "back", *(["quorum", "silence"] if args.protocol else [])]
+    drawn = ["latency", "every", "back", *(["quorum", "silence"] if args.unplanned else [])]
     refused = {
         f"slow links need --averaging of 1 % or more, and {LEAST_PARAMS} --params or more": (
             (is_home or args.averaging) and (args.params < LEAST_PARAMS or (args.averaging or (1,))[0] < 1)
@@ -192,13 +189,13 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         f"--quorum {args.quorum} is more than --peers or --max-group: no round could be made": (
             (args.quorum or 0) > min(args.peers[0], args.max_group or args.peers[0])
         ),
-        "--swarm plain needs --protocol": not is_home and args.protocol is None,
-        "--planned and --set describe a new run; leave out --protocol": args.protocol and (args.planned or args.set),
+        "--swarm plain needs --unplanned": not is_home and not args.unplanned,
+        "--planned and --set describe a new run; leave out --unplanned": args.unplanned and (args.planned or args.set),
         "--open, --punches and --speeds need --swarm home": (
             not is_home and (args.open, args.punches, args.speeds) != (None, None, None)
         ),
-        "--dishonest needs a run with checks and without --changes": (
-            args.dishonest and (args.changes or (args.protocol and not args.check))
+        "--dishonest needs a robust run without --changes": (
+            args.dishonest and (args.changes or (args.unplanned and not (args.robust or args.allowance)))
         ),
         "--score needs a run that does not change; leave out --changes": args.score and args.changes,
         "--expect names a seed that is not run": any(seed not in seeds for seed, _ in args.expect),

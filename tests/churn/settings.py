@@ -16,7 +16,7 @@ from ..simulated.sizes import Sizes
 from .homes import draw_home
 
 MAX_GROUP = 64
-"""The default ``round.max_group`` with ``--protocol``."""
+"""The default ``round.max_group`` with ``--unplanned``."""
 CHUNK = 64
 """The fewest elements in a chunk."""
 CONDUCTS = (*LIES, *EVASIONS, *RIDES)
@@ -88,7 +88,7 @@ def draw(args: argparse.Namespace, seed: int) -> dict[str, Any]:
         }
         if settings["codec"] in ("sparse", "lowrank"):
             settings["average"] = "mean"  # The checks know only the norms before compression.
-        if several_in_flight(settings) or settings["merge"] == "overwrite" or args.protocol is None:
+        if several_in_flight(settings) or settings["merge"] == "overwrite" or not args.unplanned:
             settings["by"] = "steps"  # A manifest refuses the others with these, and a plan chooses for itself.
         settings["every"] *= round_seconds(settings) / length  # This keeps the number of faults in a round.
         settings["computing"] *= random.Random(f"computing {seed}").choice([0.0, 0.1, 1.0])
@@ -98,8 +98,6 @@ def draw(args: argparse.Namespace, seed: int) -> dict[str, Any]:
     if args.allowance:
         quorum = default_quorum(settings["peers"], args.max_group or MAX_GROUP)
         settings |= {"robust": True, "allowance": args.allowance, "quorum": quorum}
-    if args.check:
-        settings |= {"robust": True, "check": True}
     if args.unequal:
         settings["pace"] = "majority"
     if args.stale and not (args.stale == "shorten" and several_in_flight(settings)):

@@ -21,7 +21,7 @@ from atoll.protocol.wire.messages import hash_of
 
 from ..simulated import fairness, ideal, sizes
 from ..simulated.accounts import RECOVERS, SAMPLE_EVERY, Accounts
-from ..simulated.archive import Archived, with_owner
+from ..simulated.archive import Archived
 from ..simulated.faults import Faults
 from ..simulated.lanes import staged_manifest
 from ..simulated.liars import RIDES, Dishonest
@@ -194,7 +194,7 @@ class Trial:
 
     @property
     def limits(self):
-        return ideal.NEW_RUN if self.args.protocol is None else ideal.OLDER_RUN
+        return ideal.UNPLANNED_RUN if self.args.unplanned else ideal.NEW_RUN
 
     @property
     def conduct(self):
@@ -226,10 +226,8 @@ class FixedTrial(Trial):
             moments = random.Random(f"tickets {self.seed}")
             settings |= {key: round(seconds * moments.uniform(0.2, 0.6)) for key in ("expiry", "revocation")}
             run = with_tickets(run)
-        elif run.access.steerable:
+        else:
             run = run.sign(OWNER)
-        elif args.archive:
-            run = with_owner(run)
         self.assemble(run, args.tickets)
 
     def assemble(self, run, has_tickets):
@@ -328,7 +326,7 @@ class FixedTrial(Trial):
         ended = self.result.seconds
         swarm.violations += await calm(accounts, ended, look, limit, self.unable())
         has_faults = bool(self.args.faults or self.args.tickets)
-        if self.args.protocol is None:
+        if not self.args.unplanned:
             await asyncio.sleep(max(ended + RECOVERS * rules.silence - loop.time(), 0) if has_faults else 0)
             blame = fairness.Blame(swarm, self.dishonest)
             until = self.calm_period(self.manifest) + (ended if has_faults else 0)
@@ -367,7 +365,7 @@ class FixedTrial(Trial):
 
     def unable(self):
         """Return the peers of a new run whose downlinks cannot carry the averages as fast as they are made."""
-        if self.args.protocol is not None:
+        if self.args.unplanned:
             return []
         best = self.ideal_of(self.manifest)
         return [name for name in self.machines.steps if not best.share(name, best.period(self.machines.steps))]

@@ -50,8 +50,8 @@ RECOVERED = 0.1
 TOLERATED = 0.25
 """The share of dishonest members up to which a side of a split is expected to work."""
 NEW_RUN = Limits(0.5, 0.75, 0.5)
-OLDER_RUN = Limits(0.25, 0.25, 0.0)
-"""Older protocols pause for every round by design."""
+UNPLANNED_RUN = Limits(0.25, 0.25, 0.0)
+"""Without overlap, its peers pause for every round."""
 
 
 @dataclass(frozen=True)

@@ -148,8 +148,6 @@ class LearningRun(SteeredRun):
     async def _follow(self, name, transport):
         signer, disks = FastSigner(transport.peer_id), Subfolders(self.disks[name])
         async with self.join(name, transport, disks) as run:
-            if not self.manifest.access.steerable:
-                return await self._train(name, None, disks, self.log.newest, transport)
             follower = PhaseFollower(run.gossip, signer, disks, initial=lambda chain: spec_in(chain).initial())
             return await follower.run(partial(self._train, name, follower, disks))
 
@@ -157,7 +155,7 @@ class LearningRun(SteeredRun):
         manifest, signer = phase.manifest, FastSigner(transport.peer_id)
         chain, events = manifest.chains[int(name[1])], partial(self._note, name)
         store = Store(disks.open(store_folder(chain)), chain.run_id, chain.layout)
-        theta0 = spec_in(chain).initial if follower is None else await follower.prepare(chain, store)
+        theta0 = await follower.prepare(chain, store)
         common = {"signer": signer, "manifest": chain, "store": store, "theta0": theta0, "linger": math.inf}
         common["events"] = partial(events, chain=chain.run_id)
         if manifest.stage_manifests:
@@ -169,9 +167,6 @@ class LearningRun(SteeredRun):
         else:
             island = Loop(chain, self.features) if "own module" in self.features else Trainer(chain, self.samples)
             peer = Peer(island=island, transport=transport, **common)
-        if follower is None:
-            self.peers[name].append(peer)
-            return await peer.run()
         return await self._attend(name, follower, peer)
 
     def named(self, event, chain):

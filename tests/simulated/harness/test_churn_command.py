@@ -30,12 +30,12 @@ from ..sizes import scaled
 
 pytestmark = pytest.mark.slow
 
-SHORT = ["--protocol", "3", "--peers", "3..4", "--rounds", "4", "--step-time", "0.5", "--every", "8", "--back", "4"]
+SHORT = ["--unplanned", "--peers", "3..4", "--rounds", "4", "--step-time", "0.5", "--every", "8", "--back", "4"]
 
 
 @pytest.mark.long
 def test_many_seeds_use_compiled_kernels_and_give_the_same_traces() -> None:
-    args = churn.parse(["--protocol", "3", "--peers", "3", "--rounds", "2", "--step-time", "0.5", "--vary"])
+    args = churn.parse(["--unplanned", "--peers", "3", "--rounds", "2", "--step-time", "0.5", "--vary"])
     seeds = range(20)
     with kernels.using(kernels.NUMPY):
         plain = [churn.simulate(args, seed).trace for seed in seeds]
@@ -227,10 +227,10 @@ def test_the_replay_command_preserves_empty_and_joined_arguments(
         ("--hours 0", "more than 0"),
         ("--rounds 0", "1 is the least"),
         ("--peers 2..9 --quorum 3", "no round could be made"),
-        ("--protocol 3 --vary --silence 1", "--vary draws --silence"),
+        ("--unplanned --vary --silence 1", "--vary draws --silence"),
         ("--seed 5 --seeds 1", "not allowed with"),
         ("--overlap 100", "make no run"),
-        ("--protocol 3 --check", "need --protocol 4"),
+        ("--unplanned --check", "need --protocol 4"),
         ("--set stages.count=2", "without stages"),
         ("--set access.admit=ticket", "with --tickets"),
         ("--expect 3:stall", "a seed that is not run"),
@@ -246,7 +246,7 @@ def test_a_usage_error_exits_with_2(given: str, word: str, capsys: pytest.Captur
 
 @pytest.mark.parametrize("given", ["--peers 1 --max-group 64", "--peers 8 --max-group 2"])
 def test_a_random_quorum_never_exceeds_the_peer_count_or_group_size(given: str) -> None:
-    args = churn.parse([*given.split(), "--protocol", "3", "--vary", "--seeds", "1..20,5"])
+    args = churn.parse([*given.split(), "--unplanned", "--vary", "--seeds", "1..20,5"])
     assert len(args.seeds) == 20
     assert max(draw(args, seed)["quorum"] for seed in args.seeds) == min(args.peers[0], args.max_group)
 
@@ -281,7 +281,7 @@ def test_a_signal_ends_the_command_without_waiting_for_running_seeds(jobs: str, 
     """Seed 0 has one peer, and is done at once; the others have hundreds, and would take many minutes."""
     file = tmp_path / "seeds.jsonl"
     given = [
-        "--protocol=3",
+        "--unplanned",
         "--peers",
         "1..500",
         "--hours",
@@ -315,7 +315,7 @@ def test_a_signal_ends_the_command_without_waiting_for_running_seeds(jobs: str, 
 @pytest.mark.long
 def test_averaging_takes_the_requested_share_of_time_and_wiped_peers_rejoin() -> None:
     sized = [
-        "--protocol=3",
+        "--unplanned",
         "--peers",
         "5",
         "--params",

@@ -37,12 +37,12 @@ kinds = [strike.kind for strike in chaos.log]
 told["tokens"] = [swarm.network.trace.hexdigest(), len(swarm.commits), kinds, {}, swarm.violations]
 print(json.dumps(told))
 """
-SHORT = ["--protocol", "3", "--peers", "4..5", "--inner-steps", "8", "--step-time", "0.5", "--vary"]
+SHORT = ["--unplanned", "--peers", "4..5", "--inner-steps", "8", "--step-time", "0.5", "--vary"]
 RUNS = {
     "several rounds in flight": [*SHORT, "--rounds", "4", "--overlap", "8", "--fragments", "4", "--seed", "52"],
     "factors": [*SHORT, "--rounds", "5", "--seed", "27"],
     "transfers": [
-        "--protocol", "3", "--peers", "5", "--inner-steps", "10", "--rounds", "6",
+        "--unplanned", "--peers", "5", "--inner-steps", "10", "--rounds", "6",
         "--params", "16384", "--averaging", "30",
         "--faults", "lost-disk,split,one-way,hang", "--every", "5", "--back", "5", "--seed", "1",
     ],

@@ -527,7 +527,7 @@ def test_a_wrong_round_deadline_is_detected(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_progress_lost_without_a_cause_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever was not in a commit drops what it has, and says nothing."""
-    args = churn.parse(["--protocol=3", "--peers=4", "--rounds=12", "--step-time=0.5", "--faults=freeze"])
+    args = churn.parse(["--unplanned", "--peers=4", "--rounds=12", "--step-time=0.5", "--faults=freeze"])
     assert churn.simulate(args, 1).violations == []
     prepare = IslandUpdate.prepare
 
@@ -542,7 +542,7 @@ def test_progress_lost_without_a_cause_is_detected(monkeypatch: pytest.MonkeyPat
 def test_progress_that_is_lost_with_a_trainer_is_no_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     """It dies while its parameters are moved by a commit that its peer was not in."""
     args = churn.parse(
-        ["--protocol=3", "--peers=4", "--max-group=2", "--rounds=12", "--step-time=0.5", "--overlap=5", "--faults="]
+        ["--unplanned", "--peers=4", "--max-group=2", "--rounds=12", "--step-time=0.5", "--overlap=5", "--faults="]
     )
     move, died = SimulatedIsland.move, list[int]()
 

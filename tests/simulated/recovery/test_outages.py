@@ -172,7 +172,7 @@ def test_a_majority_that_returns_after_many_rounds_does_not_outvote_the_current_
 
 
 def test_a_round_in_which_two_of_four_abstain_ends_long_before_its_deadline(monkeypatch):
-    swarm, screen, struck = elastic_swarm([1.0] * 4, rules={"check": True}, **LONG_ROUNDS), Checker._screen_all, {}
+    swarm, screen, struck = elastic_swarm([1.0] * 4, **LONG_ROUNDS), Checker._screen_all, {}
 
     async def abstain(checker, digests):
         current = checker._state

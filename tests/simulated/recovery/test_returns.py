@@ -69,9 +69,8 @@ def meter(monkeypatch):
     return meter
 
 
-def settings(protocol=8, rounds=1000, **tables):
-    made = manifest(parameters=PARAMETERS, state={"chunk": CHUNK}, budget={"rounds": rounds}, **tables)
-    return made.replace(protocol=protocol)
+def settings(rounds=1000, **tables):
+    return manifest(parameters=PARAMETERS, state={"chunk": CHUNK}, budget={"rounds": rounds}, **tables)
 
 
 def steered(names=NAMES, **arguments):
@@ -184,24 +183,9 @@ def test_the_averages_of_several_missed_phases_come_from_the_archive(meter, tmp_
     run.play(main)
 
 
-@pytest.mark.parametrize(("names", "keeps_base"), [(("a", "b"), True), (("archive", "a", "b"), False)])
-def test_in_an_older_protocol_the_base_is_skipped_only_if_a_server_keeps_it_for_older_nodes(meter, names, keeps_base):
-    run = steered(names, protocol=7)
-
-    async def main():
-        await reach(run, 11)
-        await change_and_train(run, 16)
-        run.add("new")
-        await reach(run, 19)
-        assert has_base(run, "new") == keeps_base
-        assert meter.states(run, "new") == 1
-
-    play(run, main)
-
-
 @pytest.mark.long
 def test_each_stage_downloads_one_state(monkeypatch):
-    run = SteeredRun(steerable(staged_manifest(2, rounds=1000, quorum=1, protocol=8)))
+    run = SteeredRun(steerable(staged_manifest(2, rounds=1000, quorum=1)))
     for name in ("archive", "a", "b"):
         run.add(name)
     written = []

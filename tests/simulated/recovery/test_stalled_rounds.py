@@ -92,7 +92,7 @@ def test_a_member_that_has_missed_the_abort_of_its_round_soon_leaves_it(monkeypa
 
 
 def with_slow_link(name, peers):
-    swarm = elastic_swarm([0.2] * peers, rules={"check": True}, parameters=1 << 17, bandwidth=160_000)
+    swarm = elastic_swarm([0.2] * peers, parameters=1 << 17, bandwidth=160_000)
     swarm.hosts[name].bandwidth(upload=16_000, download=160_000)
     return swarm
 

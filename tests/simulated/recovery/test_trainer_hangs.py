@@ -79,7 +79,7 @@ def test_a_hung_trainer_in_a_quorum_of_two_delays_the_run_for_a_bounded_time(fra
 @pytest.mark.long
 def test_invariants_hold_with_hangs_among_other_faults() -> None:
     def seeds(*more: str) -> int:
-        return churn.main(["--protocol", "3", "--rounds", "40", "--step-time", "0.5", "--strict", *more])
+        return churn.main(["--unplanned", "--rounds", "40", "--step-time", "0.5", "--strict", *more])
 
     assert seeds("--peers", "2..5", "--seeds", "1..4", "--faults", "hang,crash", "--every", "40", "--back", "10") == 0
     assert seeds("--peers", "4", "--seed", "5", "--faults", ",".join((*KINDS, *NAMED)), "--every", "15") == 0

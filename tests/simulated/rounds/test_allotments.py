@@ -15,7 +15,7 @@ from ..swarm import Swarm, manifest
 
 
 def allotting(units, **changes):
-    return manifest(**changes).replace(protocol=4, data={"epoch_units": units})
+    return manifest(**changes).replace(data={"epoch_units": units})
 
 
 def build(settings, **conditions):

@@ -195,7 +195,7 @@ def test_a_lying_helper_is_proven_and_replaced(monkeypatch):
 
 
 def test_a_server_that_reduces_everything_cannot_push_the_averages_of_int2(monkeypatch):
-    swarm = homes(4, relay=20, helps=True, protocol=10, codec={"name": "int2"})
+    swarm = homes(4, relay=20, helps=True, codec={"name": "int2"})
     make_server_lie(swarm, "push", monkeypatch)
     rounds(swarm, 3)
     assert swarm.named_after.keys() == {"bootstrap"}

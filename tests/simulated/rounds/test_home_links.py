@@ -62,10 +62,9 @@ def test_the_open_port_takes_over_when_the_relay_dies():
 
 
 @pytest.mark.long
-def test_in_a_run_of_the_first_protocol_no_relayed_member_takes_over_a_partition():
-    first = {"robust": False, "check": False, "allowance": 0, "pace": "slowest", "helpers": False}
-    swarm = homes(6, 1, relay=2, rules=first)
-    assert swarm.manifest.protocol == 1
+def test_in_a_run_without_checks_no_relayed_member_takes_over_a_partition():
+    plain = {"robust": False, "allowance": 0, "pace": "slowest", "helpers": False}
+    swarm = homes(6, 1, relay=2, rules=plain)
     lost = swarm.hosts["p5"]
 
     def fail(name, event, fields):

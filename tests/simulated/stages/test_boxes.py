@@ -17,7 +17,7 @@ from ..support.staged_runs import play, reach
 
 
 def box_run(stages, quorum=1, **options):
-    return StagedRun(staged_manifest(stages, quorum=quorum, rounds=10_000, protocol=4), **options)
+    return StagedRun(staged_manifest(stages, quorum=quorum, rounds=10_000), **options)
 
 
 def lanes(run):
@@ -76,7 +76,7 @@ def test_a_spare_box_moves_as_a_whole_to_the_stages_of_a_lost_one():
 
 
 def test_a_lane_waits_for_a_node_of_its_box_then_takes_another_and_returns():
-    run = StagedRun(staged_manifest(2, quorum=1, rounds=10_000, protocol=4, silence=20.0), pass_seconds=2.0)
+    run = StagedRun(staged_manifest(2, quorum=1, rounds=10_000, silence=20.0), pass_seconds=2.0)
 
     async def scenario():
         run.add_box("a", 2)
@@ -134,7 +134,7 @@ def test_a_lane_of_two_boxes_forms_again_after_any_node_restarts_and_credits_the
 @pytest.mark.parametrize("pace", ["slowest", "majority"])
 def test_the_rounds_of_a_box_share_its_link_and_meet_their_deadlines(pace):
     rate, stages = 4e6, 4
-    manifest = staged_manifest(stages, rounds=10_000, protocol=4, parameters=3_000_000, inner_steps=20, pace=pace)
+    manifest = staged_manifest(stages, rounds=10_000, parameters=3_000_000, inner_steps=20, pace=pace)
     run = StagedRun(manifest, pass_seconds=0.5, upload=rate, download=rate)
 
     async def scenario():

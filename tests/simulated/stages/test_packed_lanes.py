@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import numpy as np
 
-from ..lanes import SHAPE, FakeStage, StagedRun, staged_manifest
+from ..lanes import FakeStage, StagedRun, staged_manifest
 from ..support.staged_runs import ONE_LANE, play, reach
 
 POSITIONS = [np.array(row, "<i4").tobytes() for row in ([0, 1, 0, 1], [0, 1, 2, -1])]
@@ -29,7 +27,7 @@ def test_each_pass_gets_the_positions_of_its_micro_batch(monkeypatch):
 
     for name, method in {"read": read_packed, "forward": forward_packed, "score": score_packed}.items():
         monkeypatch.setattr(FakeStage, name, method)
-    run = StagedRun(staged_manifest(**ONE_LANE), shape=replace(SHAPE, allows_positions=True))
+    run = StagedRun(staged_manifest(**ONE_LANE))
 
     async def scenario():
         for stage in range(3):

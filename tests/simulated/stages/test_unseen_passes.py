@@ -19,7 +19,7 @@ from ..lanes import StagedRun, staged_manifest
 def listed_run(boxes):
     """Return a run of two stages whose access list names the boxes, but not their second nodes."""
     peers = [Ed25519Signer.from_seed(name.encode().ljust(32)).peer_id for name in boxes]
-    manifest = staged_manifest(2, quorum=len(boxes), rounds=10_000, protocol=4)
+    manifest = staged_manifest(2, quorum=len(boxes), rounds=10_000)
     return StagedRun(manifest.replace(access={"admit": "list", "peers": peers}))
 
 

@@ -136,8 +136,7 @@ def test_a_damaged_file_gives_an_empty_book(data):
     [
         ({"data": {"source": "private"}}, "private data"),
         ({"model": {"source": "module"}}, "its own training loop"),
-        ({"round": {"check": False}}, "round.check = false"),
-        ({"access": {"steerable": False}}, "audit.remove needs access.steerable"),
+        ({"round": {"robust": False, "allowance": 0}}, "round.robust = false"),
     ],
 )
 def test_a_manifest_that_cannot_be_audited_is_refused_by_name(changes, name):

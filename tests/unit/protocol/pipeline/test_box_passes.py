@@ -30,7 +30,7 @@ def keys(count):
 
 
 def manifest_with(access, owner=None, **rules):
-    manifest = staged_manifest(2, protocol=4, quorum=1, **rules).replace(access=access)
+    manifest = staged_manifest(2, quorum=1, **rules).replace(access=access)
     return manifest.sign(owner or keys(1)[0])
 
 
