@@ -85,7 +85,7 @@ def delegate(
     archive's state folder, where a running archive finds it. The delegation is no secret, because only the archive's
     key can use it. A new delegation replaces all older ones as soon as an anchor is signed with it.
 
-    With --pause-on-divergence, the archive can pause a steerable run. Only you can continue it.
+    With --pause-on-divergence, the archive can pause the run. Only you can continue it.
 
     Examples:
 

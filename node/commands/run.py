@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 WAIT = 60.0
 
 run_app = typer.Typer(
-    help="Change, tune, extend, pause, stop or rewind a live run, or audit and ban peers. Its nodes follow.",
+    help="Change, tune, extend, pause, stop, rewind or upgrade a live run, or audit and ban peers.",
     no_args_is_help=True,
 )
 
@@ -90,7 +90,10 @@ def _steer(options: _SteerOptions, propose: Callable[[Steering], Awaitable[Outco
         typer.echo(harmless(line, keep=""), err=as_json)
 
     async def work(folder: Path) -> int:
-        async with open_steering(address, options.key, folder, options.timeout, quiet=as_json) as steering:
+        pinned = _pinned_folders(options)
+        async with open_steering(
+            address, options.key, folder, options.timeout, quiet=as_json, pinned=pinned
+        ) as steering:
             with reporting() as surveys, remembering():
                 proposal = await propose(steering)
             for survey in surveys[-1:]:
@@ -114,6 +117,16 @@ def _steer(options: _SteerOptions, propose: Callable[[Steering], Awaitable[Outco
 
     with temporary_folder("atoll-run-") as folder:
         return run_to_end(work(folder))
+
+
+def _pinned_folders(options: _SteerOptions) -> list[Path]:
+    """Return the folders of pinned files here, beside the key and beside an ``@FILE``. Their content is verified."""
+    parents = [Path(), options.key.parent]
+    if options.address.startswith("@"):
+        parents.append(Path(options.address[1:]).parent)
+    patterns = "*.files", "files"  # Those of a manifest, and a server's uploads.
+    found = (folder.absolute() for parent in parents for pattern in patterns for folder in parent.glob(pattern))
+    return list(dict.fromkeys(found))
 
 
 def _show(
@@ -202,6 +215,45 @@ def set_settings(
 
 
 @run_app.command()
+def upgrade(
+    address: AddressArgument,
+    key: KeyOption = DEFAULT_KEY,
+    data: Annotated[
+        list[str] | None,
+        data_option(
+            "--data", "A copy of the run's data, if it is not where it was signed. Repeatable.", "PATH", env=False
+        ),
+    ] = None,
+    rewind: Annotated[
+        int | None, option("--rewind", "Continue from this outer step, if the newest state is lost.", "STEP", min=0)
+    ] = None,
+    yes: YesOption = False,
+    dry_run: DryRunOption = False,
+    json: JsonOption = False,
+    wait: WaitOption = WAIT,
+    timeout: QueryTimeoutOption = 20.0,
+) -> int:
+    """Continue a run of an earlier atoll under the rules of this one.
+
+    It keeps its address, weights, progress, credits, tickets and bans. The preview says whether the samples go on or
+    begin again. Update the servers first. `atoll host` does this by itself if it has the owner's key, and so do
+    `atoll run extend` and `atoll run resume`. For a run that is up to date, the exit code is 0.
+
+    Examples:
+
+      atoll run upgrade @address --key owner.key
+
+      atoll run upgrade @address --key owner.key --data corpus/ --dry-run
+    """
+    copy = [Path(path).expanduser() for path in data or ()]
+    for path in copy:
+        if not path.exists():
+            raise UsageError(f"--data: {path} does not exist; give a folder or file with the run's data")
+    options = _SteerOptions(address, key, yes=yes, dry_run=dry_run, json=json, timeout=timeout, wait=wait)
+    return _steer(options, lambda steering: steering.upgrade(copy, rewind))
+
+
+@run_app.command()
 def tune(
     address: AddressArgument,
     key: KeyOption = DEFAULT_KEY,
@@ -237,13 +289,19 @@ def tune(
 
       atoll run tune @address --key owner.key --yes --keep-budget
     """
+    from atoll.node.organiser.steering.upgrade import check_upgraded
     from atoll.node.planning.live.commands import propose_tuning
     from atoll.node.planning.live.goal import Goal
 
     goal = Goal.read(days, until, keep).with_attendance(expected_hours, attendance)
     goal = goal.with_traffic(volunteer_traffic, server_traffic)
     options = _SteerOptions(address, key, yes=yes, dry_run=dry_run, json=json, timeout=timeout, wait=wait)
-    return _steer(options, lambda steering: propose_tuning(steering, keeps_budget=keep_budget, goal=goal))
+
+    async def propose(steering: Steering) -> Outcome:
+        check_upgraded(steering.phase)
+        return await propose_tuning(steering, keeps_budget=keep_budget, goal=goal)
+
+    return _steer(options, propose)
 
 
 @run_app.command(name="auto-tune")

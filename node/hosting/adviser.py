@@ -14,6 +14,7 @@ from atoll.monitoring.compute.advice import Advice, write_advice
 from atoll.protocol.base.child_process import ChildFailed
 from atoll.protocol.base.errors import AtollError
 from atoll.protocol.base.printable import printable
+from atoll.protocol.base.retry import RetryDelay
 
 from .tuner import Note, Request, Tuner
 
@@ -118,12 +119,12 @@ async def keep_advising(
         say: Prints a line.
         tuner: Applies the advice while the server may. The organiser is then not asked to.
     """
-    pause = FIRST_LOOK
+    delay = RetryDelay(FIRST_LOOK, LOOK_EVERY)
     told_at: dict[int, float] = {}  # When the terminal last showed advice, by phase.
     has_told_crash = False  # Since the last look that has worked.
     while True:
+        pause = delay.next()
         await asyncio.sleep(pause if tuner is None else tuner.pause(pause))
-        pause = min(2 * pause, LOOK_EVERY)
         try:
             output = await plan()
             advice = advice_in(output, time.time())

@@ -11,7 +11,6 @@ from atoll.node.planning.machines import GPUS, Gpu, find_gpu
 from atoll.protocol.base.errors import ResourceError, UsageError
 from atoll.protocol.base.host_limits import available_memory, cores
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.tables.audit_section import AUDIT_PROTOCOL
 
 from .options import ServerOptions
 
@@ -74,10 +73,6 @@ class AuditStatus:
             return "by the server" if self.is_named_here else f"by {manifest.audit.auditor}"
         if manifest.audit_obstacle:
             return f"none, because {cannot_be_audited(manifest.audit_obstacle)}"
-        if not manifest.is_steerable:
-            return "none, because the run appoints no auditor and cannot be steered"
-        if manifest.protocol < AUDIT_PROTOCOL:
-            return f"none, because {cannot_be_audited(f'protocol {manifest.protocol}')}"
         return f"none; {NAME_A_NODE}"
 
     def blocks(self, address: str, key: str, *, is_brief: bool) -> list[list[str]]:
@@ -88,12 +83,11 @@ class AuditStatus:
         if manifest.access.admit == "earned" and is_unaudited and UNAUDITED_STRANGERS not in self.describe():
             blocks.append([f"{UNAUDITED_STRANGERS}."])
         is_decided = is_brief and not (self.was_trial and is_unaudited)
-        if is_decided or not manifest.is_steerable:
+        if is_decided:
             return blocks
         command = f"atoll run audit {address} --key {key}"
-        is_possible = manifest.protocol >= AUDIT_PROTOCOL and not manifest.audit_obstacle
         if manifest.removes_failed and manifest.access.admit != "earned":
             blocks.append(["Members that keep failing are removed. To only flag them:", f"{command} --no-remove"])
-        elif is_possible and not (manifest.audit.auditor or self.no_observer):
+        elif not (manifest.audit_obstacle or manifest.audit.auditor or self.no_observer):
             blocks.append(["To let this server audit:", f"{command} --auditor {self.observer}"])
         return blocks

@@ -14,22 +14,15 @@ from atoll.node.organiser.drafts.data_checks import epoch_of
 from atoll.node.organiser.steering.permission import permission_for
 from atoll.node.planning.dates import Deadline, format_date, is_time_alone
 from atoll.protocol.base.errors import AtollError, UsageError
-from atoll.protocol.codecs import get_codec
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.tables.tuning_section import TUNED_KEYS
-from atoll.protocol.rules.versions import TUNING_PROTOCOL
 
 from .folder import Settings
 from .options import DateOptions
 
 NEARLY_ALL = 0.95
 """A budget with this share of the tokens that the data allows cannot grow to fill the time."""
-
-
-def obstacle_of(manifest: Manifest, protocol: int) -> str:
-    """Return what keeps a server from tuning a run that may use this protocol version, or an empty string."""
-    return manifest.tuning_obstacle or (f"protocol {protocol}" if protocol < TUNING_PROTOCOL else "")
 
 
 def refusal(obstacle: str) -> UsageError:
@@ -54,10 +47,7 @@ def with_permission(
     fields = permission_for(manifest, server, time.time(), until, epoch.tokens if epoch else None)
     fields |= {key.removeprefix("tuning."): value for key, value in given.items() if key.startswith("tuning.")}
     kept = {*given, *fields.get("keep", ()), *(["budget.rounds"] if has_budget else [])}
-    protocol = manifest.protocol
-    if "protocol" not in given and "codec.name" not in kept:  # A server cannot raise the version for a codec.
-        protocol = max(protocol, get_codec("int2").protocol)
-    return manifest.replace(protocol=protocol, tuning=fields | {"keep": [key for key in TUNED_KEYS if key in kept]})
+    return manifest.replace(tuning=fields | {"keep": [key for key in TUNED_KEYS if key in kept]})
 
 
 def adopt_signed_date(settings: Settings, newest: Manifest) -> None:
@@ -105,7 +95,7 @@ class TuningStatus:
 
     @property
     def obstacle(self) -> str:
-        return obstacle_of(self.phase.manifest, self.phase.first.protocol)
+        return self.phase.manifest.tuning_obstacle
 
     def _aim(self, until: float) -> str:
         """Return what the server can promise of the date, as the rest of a sentence."""

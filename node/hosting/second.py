@@ -94,11 +94,6 @@ def _copy_link(issues: list[Issue], run_id: bytes, secret: str | None, folder: H
 
 
 def _check_admission(manifest: Manifest, address: RunAddress, own: str) -> None:
-    if manifest.access.has_tickets and not manifest.is_steerable:
-        raise UsageError(
-            f"the run {manifest.name} has tickets and cannot be steered, so its nodes cannot admit a new server; copy "
-            "its manifest here, and specify each server in the other's --peer"
-        )
     is_invited = address.invitation is not None and not is_public(address.invitation.ticket, address.run_id)
     if manifest.access.has_tickets and not is_invited:
         raise UsageError(

@@ -23,7 +23,6 @@ from atoll.node.models.data_config import DataConfig
 from atoll.node.planning.server import ServerPlan
 from atoll.protocol.base.units import human_bytes, several
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.phases import GRANTERS_PROTOCOL
 from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.watch.about import Recruiting
 from atoll.protocol.watch.page_texts import PageTexts
@@ -38,8 +37,6 @@ from .options import ServerOptions
 from .service_manager import service_manager
 from .tunnel import tunnel_url
 
-URL_PROTOCOL = 8
-"""A run of an earlier protocol may have nodes that cannot join by URL."""
 _ALL_INTERFACES = ("0.0.0.0", "::", EVERYWHERE)
 
 
@@ -212,7 +209,7 @@ class Summary:
 
     def _short_join(self, fields: dict[str, Any]) -> str:
         """Return the command with the page's URL, if volunteers can reach the page and need nothing else."""
-        if self.manifest.protocol < URL_PROTOCOL or "link" in fields or "invitation" in fields:
+        if "link" in fields or "invitation" in fields:
             return self._full_join(fields)
         is_public = bool(fields["url"]) and urlsplit(fields["url"]).hostname == self.public.name.lower()
         # A router that gives the peers' port another number may do so with the page's too.
@@ -286,10 +283,6 @@ class Summary:
             )
         if fields["sign"]:
             blocks.append(["For the run to use this server, the owner signs:", fields["sign"]])
-            if self.manifest.access.has_tickets and self.manifest.protocol < GRANTERS_PROTOCOL:
-                blocks.append(["Below protocol 5, it accepts only the invitations that are issued for its address."])
-        elif self.options.peer and not self.manifest.is_steerable:
-            blocks.append(["This run cannot be steered. A node uses this server once it starts with the new address."])
         if not fields["anchors"]:
             what = " in place of the other" if self.options.peer else ""
             delegate = f"atoll anchor delegate {address} --key owner.key --to {fields['peer']} --days {DELEGATION_DAYS}"
@@ -314,7 +307,7 @@ class Summary:
 
     @property
     def _pauses(self) -> bool:
-        return self.manifest.is_steerable and self.folder.is_delegated() and self.folder.may_pause(self.manifest)
+        return self.folder.is_delegated() and self.folder.may_pause(self.manifest)
 
     def _how_to_keep_running(self) -> list[str]:
         service = f"atoll host --state {shlex.quote(str(self.folder.path))} --service {service_manager() or 'compose'}"
@@ -351,7 +344,7 @@ class Summary:
         phase = self.folder.newest_phase()
         given = [text for texts in self.options.peer or () for text in texts.split(",")]
         is_further_server = bool(given) or own in phase.servers.removed
-        if not (self.manifest.is_steerable and is_further_server):
+        if not is_further_server:
             return None
         if any(peer_of(text) == own for text in phase.bootstrap):
             return None

@@ -174,7 +174,7 @@ async def replace_prompts(
         raise UsageError(
             "no server has a page and an observer to answer prompts; add --observer to your `atoll host` command"
         )
-    raise NetworkError("no server has answered; check that it is up, and that it runs atoll 0.6.0 or later")
+    raise NetworkError("no server has answered; check that it is up")
 
 
 def describe_replacement(fields: dict[str, Any]) -> list[str]:

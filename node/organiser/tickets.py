@@ -50,6 +50,8 @@ class TicketOffice:
     lifetime: Callable[[], Awaitable[float]] | None = None
     """Returns the seconds for which a ticket lasts by default."""
     transport: Transport | None = None
+    newest: Manifest | None = None
+    """The settings in force, if they are not those of ``manifest``."""
 
     async def issue(
         self, *, uses: int, seconds: float | None, label: str, speed: int = 1, is_public: bool = False
@@ -57,20 +59,14 @@ class TicketOffice:
         """Issue a ticket that lasts ``seconds`` or else outlasts the run, and return its row with the invitation.
 
         Raises:
-            UsageError: The run has too many tickets, or cannot have allowances and ``speed`` is above 1.
+            UsageError: The run has too many tickets, or ``speed`` is too high.
             NetworkError: No bootstrap peer stored the ticket.
         """
         if is_public and self.manifest.access.admit != "earned":
             raise UsageError("only a run with --admit earned has public tickets; give --uses in place of --public")
-        # A steerable run may get allowances in a later phase, and all its nodes can read such a ticket.
-        if speed > 1 and not (self.manifest.round.is_guarded or self.manifest.is_steerable):
-            raise UsageError(
-                f"the run {self.manifest.name} has no allowances (round.allowance with round.robust), so a ticket "
-                "cannot grant one; leave out --speed"
-            )
-        max_speed = self.manifest.ruleset.max_speed
+        max_speed = (self.newest or self.manifest).ruleset.max_speed
         if speed > max_speed:
-            raise UsageError(f"--speed: a run with protocol {self.manifest.protocol} allows at most {max_speed}")
+            raise UsageError(f"--speed: this run allows at most {max_speed}")
         self._check_room(2 * uses if is_public else uses, "lower --uses, or start a new run")
         if seconds is None:
             seconds = UNKNOWN_END if self.lifetime is None else await self.lifetime()
@@ -138,18 +134,9 @@ class TicketOffice:
         return 2 * ticket.uses if self.admission.book.is_public(ticket) else ticket.uses
 
     def _speed_warnings(self, speed: int) -> list[str]:
-        if unused := unused_speed(self.manifest, speed):
-            return [unused]
-        weakness = unchecked_speed(self.manifest, speed)
-        if weakness is None:
-            return []
-        if self.manifest.round.strict or not self.manifest.is_steerable:
-            return [weakness]
-        # This is the manifest of the first phase, so the owner may have made the change already.
-        return [
-            f"{weakness}. If you have not done so yet, let all peers update atoll, and then run "
-            "`atoll run set ADDRESS protocol=10 round.strict=true`"
-        ]
+        settings = self.newest or self.manifest
+        warning = unused_speed(settings, speed) or unchecked_speed(settings, speed)
+        return [warning] if warning else []
 
     def rows(self) -> list[Row]:
         """Return all tickets that the bootstrap peers know, oldest first."""
@@ -252,11 +239,18 @@ async def open_office(
                 f'the run {manifest.name} has access.admit = "{manifest.access.admit}" and takes no tickets; make a '
                 "run with `atoll manifest new --admit ticket`"
             )
-        if manifest.is_steerable:
-            address = (await client.phases(timeout)).newest.address(address)
+        phase = (await client.phases(timeout)).newest
+        address = phase.address(address)
         lifetime = partial(ticket_lifetime, client, timeout)
         office = TicketOffice(
-            address, manifest, owner, admission, timeout, lifetime=lifetime, transport=client.transport
+            address,
+            manifest,
+            owner,
+            admission,
+            timeout,
+            lifetime=lifetime,
+            transport=client.transport,
+            newest=phase.manifest,
         )
         if len(address.peer_ids) > 1:
             await office.exchange()  # Joining has fetched the entries of only one.

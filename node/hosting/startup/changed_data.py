@@ -49,7 +49,7 @@ def check_data(host: Host) -> None:
     if data.source not in LOCAL_SOURCES or data.path != first_data.path:
         return
     # Only a live run can get other data, so its server has to start without the old files.
-    can_be_changed = phase.first.is_steerable and host.folder.address.exists()
+    can_be_changed = host.folder.address.exists()
     wants_new_data = host.given.run.data is not None
     try:
         added = _added_file(host, phase.manifest)

@@ -192,12 +192,6 @@ def _say_who_follows(host: Host, manifest: Manifest, earlier: EarlierRun, replac
         say(f"`atoll node --follow` leaves {runs} for this one, and needs a new invitation to join it")
     else:
         say(f"`atoll node --follow` goes on from {runs} to this one")
-    if manifest.protocol > earlier.manifest.protocol:
-        print_warning(
-            f"this run needs protocol {manifest.protocol}, and the earlier one only {earlier.manifest.protocol}, so "
-            "followers with an older atoll wait until they are updated; ask your volunteers to update, or start a "
-            f"run with --set protocol={earlier.manifest.protocol} in another --state"
-        )
     say(f"You later resume this run with `{host.folder.start_command}`.")
 
 

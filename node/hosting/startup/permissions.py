@@ -36,9 +36,7 @@ def delegate(host: Host, manifest: Manifest, key: Path | None, public: Multiaddr
     """Sign the server's permission to anchor. In a new run, it includes pausing."""
     folder = host.folder
     is_pausing = host.given.server.pause_on_divergence
-    if is_pausing and not manifest.is_steerable:
-        raise UsageError("this run cannot be steered, and so not paused; leave out --pause-on-divergence")
-    if host.is_new and is_pausing is None and manifest.is_steerable:
+    if host.is_new and is_pausing is None:
         is_pausing = True
         host.options = replace(host.options, pause_on_divergence=True)
     if host.options.peer or host.options.delegation is not None:

@@ -23,7 +23,6 @@ from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.libp2p.streams.rate_options import read_caps
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.versions import NEWEST_PROTOCOL
 from atoll.protocol.watch.page_texts import store_planned_traffic
 
 from .. import auditing, auto_tuning, needs
@@ -192,7 +191,7 @@ def _permit(host: Host, plan: Plan, draft: Manifest, is_trial: bool) -> Callable
     if is_trial and plan.found.job.is_unhurried:
         # Nodes that share a machine use each other's pauses. A tuning would give up loss for time that is not lost.
         given = {"round.overlap": draft.round.overlap, "round.inner_steps": draft.round.inner_steps, **given}
-    obstacle = auto_tuning.obstacle_of(draft, given.get("protocol", NEWEST_PROTOCOL))
+    obstacle = draft.tuning_obstacle
     is_wanted = host.options.auto_tune
     if is_wanted and obstacle:
         raise auto_tuning.refusal(obstacle)

@@ -24,7 +24,6 @@ from atoll.protocol.base.units import format_duration, several
 from atoll.protocol.membership.names import fetch_names
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
-from atoll.protocol.rules.tables.audit_section import AUDIT_PROTOCOL
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import load_identity
 
@@ -33,6 +32,7 @@ from .bans import KEY, PATIENCE, find_peer, label_of
 from .changes import Change
 from .live_run import Steering
 from .proposal import Proposal, Withdrawal
+from .upgrade import check_upgraded
 from .withdrawal import withdrawal_of
 
 COMMAND = f"atoll run audit ADDRESS {KEY}"
@@ -50,6 +50,7 @@ async def propose_audits(
         off: Whether the run is to have no auditor.
     """
     phase = await steering.look()
+    check_upgraded(phase)
     present = phase.manifest.audit
     if auditor is not None or remove:
         _check_possible(phase.manifest)
@@ -76,11 +77,6 @@ async def propose_audits(
 def _check_possible(manifest: Manifest) -> None:
     if manifest.audit_obstacle:
         raise UsageError(f"a run with {manifest.audit_obstacle} cannot be audited; `atoll run ban` removes a member")
-    if manifest.protocol < AUDIT_PROTOCOL:
-        raise UsageError(
-            f"audits need protocol {AUDIT_PROTOCOL}, and the run has {manifest.protocol}; ask the volunteers to update "
-            f"atoll, and then run `atoll run set ADDRESS {KEY} protocol={AUDIT_PROTOCOL}`"
-        )
 
 
 def _find_auditor(steering: Steering, phase: Phase, text: str, names: Mapping[str, str]) -> str:

@@ -17,7 +17,7 @@ from atoll.protocol.base.printable import is_printable, printable, repair_text
 from atoll.protocol.base.units import several
 from atoll.protocol.membership.admission import TicketAdmission, ticket_state
 from atoll.protocol.membership.names import fetch_names
-from atoll.protocol.rules.phases import GRANTERS_PROTOCOL, Phase
+from atoll.protocol.rules.phases import Phase
 from atoll.protocol.watch.lies import LieRow, ask_lies
 from atoll.protocol.wire.identity import is_peer_id
 from atoll.protocol.wire.ticket import Ticket
@@ -26,6 +26,7 @@ from atoll.protocol.wire.transition import MAX_MESSAGE
 from ..verify import verify_chains
 from .live_run import Steering
 from .proposal import NothingLeft, Proposal, Withdrawal
+from .upgrade import check_upgraded
 from .withdrawal import withdrawal_of
 
 SHORTEST = 6
@@ -82,6 +83,7 @@ async def propose_ban(
     if len(reason) > MAX_MESSAGE or not is_printable(reason):
         raise UsageError(f"--reason has at most {MAX_MESSAGE} printable characters; shorten or retype it")
     phase, transport, bootstrap = await steering.look(), steering.client.transport, steering.bootstrap()
+    check_upgraded(phase)
     remembered, lies = await asyncio.gather(fetch_names(transport, bootstrap, PATIENCE), ask_lies(transport, bootstrap))
     present = {record.peer: printable(record.name) for record in steering.records}
     banned = phase.manifest.access.banned
@@ -98,8 +100,6 @@ async def propose_ban(
                 f"{label_of(peer, names)} is the owner or a bootstrap peer of the run, and cannot be banned; "
                 "`atoll run set --peer` replaces bootstrap peers"
             )
-    if closes and phase.first.protocol < GRANTERS_PROTOCOL:
-        raise UsageError("--close needs a run with protocol 5; `atoll ticket revoke` ends the whole invitation")
     tickets = _open_tickets(steering, peers)
     closed = list(tickets) if closes else []
     peers = [peer for peer in peers if peer not in banned]
@@ -138,6 +138,7 @@ async def propose_ban(
 async def propose_unban(steering: Steering, wanted: Sequence[str]) -> Proposal:
     """Propose to lift bans, and to pardon members that audits have cost credit. It raises like :class:`Steering`."""
     phase = await steering.look()
+    check_upgraded(phase)
     banned = phase.manifest.access.banned
     book = await steering.audit_book()
     records = (book or AuditBook()).records(phase)
@@ -206,11 +207,10 @@ def _ways_back(phase: Phase, tickets: Mapping[Ticket, tuple[list[str], int]], na
             "anybody can join this run, so a banned volunteer can return under a new identity. Only an access list "
             f"(`atoll run set ADDRESS {KEY} access.admit=list access.peers=…`) or a run with tickets prevents that"
         ]
-    close = "; --close prevents it too, and keeps the others" if phase.first.protocol >= GRANTERS_PROTOCOL else ""
     return [
         f"the invitation of {', '.join(label_of(peer, names) for peer in holders)} has {several(left, 'use')} left, so "
         f"its holder can return under a new identity. `atoll ticket revoke ADDRESS {ticket.id} {KEY}` prevents that, "
-        f"but removes everybody who has used it{close}"
+        "but removes everybody who has used it; --close prevents it too, and keeps the others"
         for ticket, (holders, left) in tickets.items()
     ]
 

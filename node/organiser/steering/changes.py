@@ -5,16 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Any
 
 from atoll.monitoring.phase_rows import settings_of
-from atoll.node.data.conversion.store import version_for
-from atoll.node.data.pinning import absolute, has_revised_files
-from atoll.node.data.released_choice import released_sources
-from atoll.node.data.selection import Release, as_in_releases
+from atoll.node.data.pinning import absolute
 from atoll.node.models.config import InnerConfig
-from atoll.node.models.data_config import SHARDED, DataConfig
 from atoll.node.models.module_config import is_module
 from atoll.node.runtime.joining import read_address
 from atoll.protocol.base.errors import DataError, ManifestError, UsageError
@@ -24,7 +19,6 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import FIXED, check_change
 from atoll.protocol.rules.tables.canonical_form import OPTIONAL
 from atoll.protocol.rules.tables.tuning_section import TUNED_KEYS
-from atoll.protocol.rules.versions import lowest_version, version_of
 from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.sync.locations import located
 from atoll.protocol.wire.address import RunAddress, is_page_url, trim_address
@@ -34,14 +28,11 @@ from ..drafts.manifest_defaults import CHOSEN, PINNED, QUOTES_DATA, ROUNDS, comp
 from ..drafts.manifest_draft import reads_bytes
 from ..drafts.manifest_verify import data_here, setting_problems
 from ..drafts.rehearsing import rehearsal_problem
-from ..drafts.run_settings import READING_KEYS, RunSettings
+from ..drafts.run_settings import RunSettings
 from ..drafts.scaling import default_quorum, seats
 from ..drafts.settings import REHEARSAL, as_tables, read_settings
 from ..drafts.stage_drafts import stage_problems
 
-EXAMPLES_PROTOCOL = version_of("data.examples")
-RECLAIM_PROTOCOL = version_of("round.reclaim")
-SPARING_PROTOCOL = version_of("data.sampling", 3)
 _BELONGS = marked(Manifest, BelongsTo)
 BELONGING = {mark.choice: tuple(key for key, other in _BELONGS if other == mark) for _, mark in _BELONGS}
 """For each choice, the fields that return to their defaults when it changes."""
@@ -121,7 +112,7 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
     """
     before = current.model_dump(exclude={"owner", "signature"})
     known = settings_of(current)
-    values = _with_protocol(current, values)
+    values = dict(values)
     share = values.pop(REHEARSAL, known.get(REHEARSAL, 0.0))
     is_share_new = share != known.get(REHEARSAL, 0.0)
     if is_share_new and "data.path" not in values:
@@ -139,13 +130,9 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
     raw = _with(raw, {key: value for key, value in _round_sizes(current, values).items() if key not in values})
     raw = _with(raw, _following(before, raw, values.keys()))
     has_new_data = any(key.startswith("data.") for key in changed)
-    released = _released_sources(current, values) if has_new_data else {}
     if has_new_data:
         raw["data"] = located(raw["data"])
-        with as_in_releases(released):
-            raw["data"] = _data_table(raw, values, changed)
-        if changed & {"data.sampling", "data.converters"} and "data.val_path" not in values:
-            _check_kept_validation(DataConfig.from_table(current.data), DataConfig.from_table(raw["data"]))
+        raw["data"] = _data_table(raw, values, changed)
     # Only these need the model's files, which the organiser's machine may lack.
     has_factors = get_codec(raw["codec"]["name"]).has_factors
     has_shapes = has_factors or raw["round"]["average"] == "radial"
@@ -156,8 +143,7 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
         raw["state"]["layers"] = ()
     if not has_factors:
         raw["state"]["columns"] = ()
-    with as_in_releases(released):
-        raw = complete(raw, digest=False) if has_new_data or is_reshaped else _with_defaults(raw)
+    raw = complete(raw, digest=False) if has_new_data or is_reshaped else _with_defaults(raw)
     if share:
         raw["data"] = {**raw["data"], "rehearsal": share}
     manifest = Manifest.from_dict(raw)
@@ -173,31 +159,6 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
     if has_new_data and not typed.data.is_sharded and (problem := data_here(typed.data, typed.model.context)):
         raise DataError(problem)
     return manifest
-
-
-def _with_protocol(current: Manifest, values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return ``values`` with what a move to protocol 7 turns on.
-
-    Raises:
-        ManifestError: The run would move back below 7, or a value needs a protocol that the owner has not asked for.
-    """
-    protocol = values.get("protocol", current.protocol)
-    if protocol < RECLAIM_PROTOCOL <= current.protocol:
-        raise ManifestError(
-            f"protocol cannot go back below {RECLAIM_PROTOCOL}, because older nodes cannot read which samples the run "
-            "has used; start a new run from its weights with --init-from"
-        )
-    for key, value in values.items():
-        is_removed = key == REHEARSAL and not value
-        needed = protocol if is_removed else lowest_version(as_tables({key: value}))
-        if needed > protocol:
-            raise ManifestError(
-                f"this {key} needs protocol {needed}, and the run would have {protocol}; ask the volunteers to update "
-                f"atoll, and then add protocol={needed} to the change"
-            )
-    if current.protocol < RECLAIM_PROTOCOL <= protocol:
-        return {"round.reclaim": True, **values}
-    return dict(values)
 
 
 def with_same_budget(current: Manifest, revised: Manifest, outer_step: int) -> Manifest:
@@ -300,30 +261,6 @@ def _with_defaults(raw: Mapping[str, Any]) -> dict[str, Any]:
     return full | {name: raw[name] for name in ("model", "data", "inner")}
 
 
-def _released_sources(current: Manifest, values: Mapping[str, Any]) -> dict[Path, Release]:
-    """Return the sources that keep the files which their release has chosen. --data without weights chooses anew."""
-    if "data.path" in values and "weights" not in current.data and "data.weights" not in values:
-        return {}
-    return released_sources(DataConfig.from_table(current.data).located())
-
-
-def _keeps_some_data(table: Mapping[str, Any], values: Mapping[str, Any]) -> bool:
-    """Return whether validation data or the nodes' private data stays, although --data names no earlier path."""
-    keeps_validation = bool(table.get("val_path")) and "data.val_path" not in values
-    return keeps_validation or [table["source"]] == values["data.path"] == ["private"]
-
-
-def _check_kept_validation(old: DataConfig, new: DataConfig) -> None:
-    """Raise :class:`UsageError` if other converters would give the validation data that stays another text."""
-    earlier, later = sorted([version_for(old), version_for(new)])
-    if earlier != later and has_revised_files(split_paths(new.val_path), earlier):
-        key = "data.converters" if old.sampling == new.sampling else "data.sampling"
-        raise UsageError(
-            f"this {key} converts the validation data anew, so its losses would not compare with earlier ones; "
-            "leave it out, or specify the validation data again with --val-data"
-        )
-
-
 def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any], changed: set[str]) -> dict[str, Any]:
     """Return the ``[data]`` table without its pins. Validation data that was named stays, so that losses compare."""
     if is_module(raw["model"]):
@@ -333,13 +270,11 @@ def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any], changed: set[
     old_paths = split_paths(table.get("path"))
     paths = absolute(values.get("data.path", old_paths))
     is_replaced = is_moved and not set(paths) & set(old_paths)
-    if not is_replaced:
-        for key in ("sampling", "mix_mb", "converters"):
-            if f"data.{key}" in changed:
-                raise UsageError(
-                    f"data.{key} decides the order of the data and what is held out, so a change would repeat samples; "
-                    "change it while --data replaces all sources, or start a new run with --init-from"
-                )
+    if "data.mix_mb" in changed and not is_replaced:
+        raise UsageError(
+            "data.mix_mb decides the order of the data and what is held out, so a change would repeat samples; "
+            "change it while --data replaces all sources, or start a new run with --init-from"
+        )
     if table.get("weights"):
         has_other_keys = any(key.startswith("data.") and key not in ("data.path", "data.weights") for key in values)
         only_weights_change = paths == old_paths and not has_other_keys and (not is_moved or "data.weights" in values)
@@ -369,14 +304,5 @@ def _data_table(raw: Mapping[str, Any], values: Mapping[str, Any], changed: set[
     fields |= {f"data.{key}": split_paths(table.get(key)) for key in ("path", "val_path")}
     if values.get("data.path") in (["stdlib"], ["private"]):
         del fields["data.val_path"]
-    if table["source"] in SHARDED:
-        fields = {"data.examples": False, "data.reader": "data.weights" in values} | fields
-    if table["source"] != "stdlib":  # Data that stays must keep its order and its validation set.
-        fields.setdefault("data.sampling", 1)
-    if table["source"] not in ("stdlib", "private") and list(values.get("data.path", ())) != ["private"]:
-        fields.setdefault("data.converters", 2)
-    if is_replaced and raw["protocol"] >= SPARING_PROTOCOL and not _keeps_some_data(table, values):
-        fields = {key: value for key, value in fields.items() if key not in READING_KEYS}  # As in a new run.
-    fields["protocol"] = max(raw["protocol"], EXAMPLES_PROTOCOL)  # Nodes that have joined must be able to follow.
     fields |= {key: value for key, value in values.items() if key.startswith("data.")}
     return RunSettings(fields).data_table(is_bytes=reads_bytes(raw["model"]))

@@ -42,6 +42,7 @@ async def hand_over(
     peers: Sequence[PeerId],
     folder: Path,
     say: Callable[[str], None],
+    copy: Sequence[Path] = (),
 ) -> None:
     """Upload the list of files to each bootstrap peer, and the data to those that share it.
 
@@ -52,6 +53,7 @@ async def hand_over(
         peers: The bootstrap peers.
         folder: A temporary folder for the list.
         say: Receives the progress.
+        copy: Where the data is, if not where ``settings`` say.
 
     Raises:
         NetworkError: No peer took the files.
@@ -72,7 +74,7 @@ async def hand_over(
     failures = []
     for peer in peers:
         try:
-            if await upload(transport, owner, settings, peer, folder, [], on_progress):
+            if await upload(transport, owner, settings, peer, folder, copy, on_progress):
                 say(f"the bootstrap peer {peer} shares the new data")
         except TransportError as error:
             failures.append(str(error))

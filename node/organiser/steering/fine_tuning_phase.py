@@ -108,7 +108,7 @@ def _with_step(
     """Return ``values`` with the nodes, the packing, the batch and the overlap that suit the examples."""
     rules = current.round
     # A quorum that followed fewer nodes would protect the run less.
-    given = RunSettings({"protocol": current.protocol, "round.quorum": rules.quorum, **values})
+    given = RunSettings({"round.quorum": rules.quorum, **values})
     facts = RunSettings({"stages.count": current.stages.count, **given.values})
     peers = expected
     if rules.nodes:

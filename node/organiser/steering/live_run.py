@@ -21,9 +21,10 @@ from atoll.node.models.module_config import is_module
 from atoll.node.monitor.audit_state import fetch_book
 from atoll.node.monitor.run_client import RunClient
 from atoll.node.monitor.snapshot import OVERDUE, TRAINERS
+from atoll.node.runtime.checks.peer_files import fetch_data_list
 from atoll.protocol.audit.book import AuditBook
 from atoll.protocol.audit.keeper import dismiss_removed
-from atoll.protocol.base.errors import NetworkError, UsageError
+from atoll.protocol.base.errors import AtollError, NetworkError, UsageError
 from atoll.protocol.base.printable import is_printable, repair_text
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.base.units import human_bytes, several
@@ -37,6 +38,7 @@ from atoll.protocol.pipeline.census import read_records
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase, PhaseState
 from atoll.protocol.sync import locations
+from atoll.protocol.sync.data_pieces import LOCAL_SOURCES
 from atoll.protocol.wire.address import RunAddress, peer_of
 from atoll.protocol.wire.cursor import leased_at
 from atoll.protocol.wire.identity import Signer, load_identity
@@ -56,7 +58,8 @@ from .changes import Change, revise, with_same_budget
 from .data_handover import check_sharing, hand_over
 from .epoch_size import epoch_tokens
 from .fine_tuning_phase import KEPT_WARNING, Length, examples_after_text, fine_tune
-from .proposal import Message, Proposal, Upload, Withdrawal
+from .proposal import Message, NothingLeft, Proposal, Upload, Verdict, Withdrawal
+from .upgrade import Upgrade, check_upgraded, upgrade_for_new_data, upgrade_of
 
 POLL_EVERY = 1.0
 YOUNG = 600
@@ -69,12 +72,14 @@ _Result = TypeVar("_Result")
 
 @contextlib.asynccontextmanager
 async def open_steering(
-    text: str, key: Path, folder: Path, timeout: float, *, quiet: bool = False
+    text: str, key: Path, folder: Path, timeout: float, *, quiet: bool = False, pinned: Sequence[Path] = ()
 ) -> AsyncIterator[Steering]:
     """Connect to the run at the address ``text`` as its owner. ``folder`` is for temporary files.
 
+    ``pinned`` are folders that may hold the run's pinned files, which only an upgrade needs.
+
     Raises:
-        UsageError: The run cannot be steered, or the key is not its owner's.
+        UsageError: The key is not the owner's.
         StateError: The key file is unusable.
         NetworkError: No peer answers.
     """
@@ -91,7 +96,7 @@ async def open_steering(
         if _needs_owners_id(log.newest, address):
             await stack.aclose()
             client, log = await connect(link_identity(folder / "owner", key))
-        yield Steering(client, address, owner, log, folder, timeout)
+        yield Steering(client, address, owner, log, folder, timeout, pinned)
 
 
 async def _read_aside(read: Callable[..., _Result], *arguments: Any) -> _Result:
@@ -107,12 +112,6 @@ def _needs_owners_id(phase: Phase, address: RunAddress) -> bool:
 
 def check_owner(manifest: Manifest, owner: Signer, key: Path) -> None:
     """Raise :class:`UsageError` unless ``owner`` can steer the run."""
-    if not manifest.is_steerable:
-        raise UsageError(
-            f"the run {manifest.name} has protocol {manifest.protocol} and no access.steerable, so its nodes cannot "
-            "follow a change. Continue in a new run: `atoll export ADDRESS -o weights`, then `atoll manifest new "
-            "--init-from weights -o next.toml` with the new settings. Sign that, and give the volunteers its address"
-        )
     if owner.peer_id != manifest.owner:
         raise UsageError(
             f"{key} is the key of {owner.peer_id}, and the run {manifest.name} belongs to {manifest.owner}; only its "
@@ -124,11 +123,19 @@ class Steering:
     """The owner's connection to a run. Only :meth:`carry_out` signs a change; the other methods propose one.
 
     They raise :class:`UsageError` or :class:`ManifestError` for what cannot be done, and :class:`NetworkError` if no
-    peer has the state to continue from.
+    peer has the state to continue from. Of those with settings, only :meth:`upgrade`, :meth:`extend` and
+    :meth:`resume` accept an outdated run. The others raise :class:`VersionError`.
     """
 
     def __init__(
-        self, client: RunClient, address: RunAddress, owner: Signer, log: PhaseLog, folder: Path, timeout: float
+        self,
+        client: RunClient,
+        address: RunAddress,
+        owner: Signer,
+        log: PhaseLog,
+        folder: Path,
+        timeout: float,
+        pinned: Sequence[Path] = (),
     ) -> None:
         self.client, self._transport = client, client.transport
         self._address, self._owner, self._log = address, owner, log
@@ -146,6 +153,11 @@ class Steering:
         """Whether the members that the auditor has removed have a say in where the run continues."""
         self._books: dict[bytes, AuditBook | None] = {}
         """The auditor's records, by the id of the phase in which they were fetched."""
+        self._pinned = pinned
+        self._copy: Sequence[Path] = ()
+        """Where the data of an outdated run is, if not where it was signed."""
+        self._upgrades: dict[bytes, Upgrade] = {}
+        """By the id of the outdated phase. Making one can take hours."""
 
     @property
     def phase(self) -> Phase:
@@ -247,9 +259,58 @@ class Steering:
 
     # --- proposals
 
+    async def upgrade(self, copy: Sequence[Path] = (), to: int | None = None) -> Proposal | Verdict:
+        """Propose to continue an outdated run under today's rules.
+
+        Args:
+            copy: Where the data is, if not where it was signed.
+            to: The outer step to rewind to, for a run whose newest state is lost.
+
+        Raises:
+            DataError: The data has to be pinned again, and a file is missing.
+        """
+        phase = await self.look()
+        if not phase.needs_upgrade:
+            if to is not None:
+                raise UsageError(f"the run is up to date already; to rewind it, use `atoll run rewind --to {to}`")
+            return Verdict(phase, [f"{phase.first.name} is up to date already"], {})
+        bases, _ = await self.bases(to)  # Reading the data can take hours, so these errors come first.
+        if min(base.head.outer_step for base in bases) >= phase.manifest.outer_steps:
+            raise NothingLeft(
+                "the run has finished, and needs no upgrade to be exported or verified; to train on, use "
+                "`atoll run extend --rounds N`, which upgrades it too"
+            )
+        self._copy = copy
+        settings = await self.current(Change())
+        proposal = await self._propose("set" if to is None else "rewind", phase.state, Change(), to, settings)
+        proposal.fields["action"] = "upgrade"
+        return proposal
+
+    async def current(self, change: Change) -> Manifest:
+        """Return the settings to which a change applies: the newest ones, under today's rules."""
+        phase = self._log.newest
+        if not phase.needs_upgrade:
+            return phase.manifest
+        if phase.id not in self._upgrades:
+            self._upgrades[phase.id] = await self._upgrade_of(phase.manifest, change.values(phase.manifest))
+        return self._upgrades[phase.id].settings
+
+    async def _upgrade_of(self, outdated: Manifest, values: Mapping[str, Any]) -> Upgrade:
+        may_keep_pins = "weights" in outdated.data and "data.weights" in values
+        if "data.path" in values and not may_keep_pins:
+            return upgrade_for_new_data(outdated)
+        fetched = self.folder / "outdated"
+        if outdated.data.get("source") in (*LOCAL_SOURCES, "hub"):
+            with contextlib.suppress(AtollError):  # This machine may have the list of files, or not need it.
+                await fetch_data_list(self._transport, self.bootstrap(), outdated.data, fetched)
+        upgrade = await _read_aside(upgrade_of, outdated, self._copy, [*self._pinned, fetched])
+        settings = self._with_aliases(upgrade.settings).model_copy(update={"owner": outdated.owner})
+        return Upgrade(settings, upgrade.has_same_samples)
+
     async def set(self, change: Change) -> Proposal | Upload:
         """Propose new settings. Naming only the current data hands it to the bootstrap peers again."""
         phase = await self.look()
+        check_upgraded(phase)
         settings = await self.revised(change)
         if change.data and not change.peers and settings_of(settings) == settings_of(phase.manifest):
             return Upload(
@@ -276,7 +337,7 @@ class Steering:
             assert tokens is not None
             length = Length(tokens=tokens) if epochs is None else Length(epochs=epochs)
             settings = {key: value for key, value in change.values(phase.manifest).items() if key[:5] != "data."}
-            each, basis = self._tokens_per_round(revise(phase.manifest, settings))
+            each, basis = self._tokens_per_round(revise(await self.current(change), settings))
             rounds = math.ceil(tokens / each)
         change = change.with_words(f"budget.rounds={phase.manifest.budget.rounds + rounds}")
         status: PhaseState = "paused" if phase.state == "paused" else "running"
@@ -299,12 +360,16 @@ class Steering:
         return each, f", if {nodes} {'lanes' if settings.stage_manifests else 'nodes'} train"
 
     async def resume(self, change: Change) -> Proposal:
-        if (await self.look()).state == "running":
+        phase = await self.look()
+        if phase.state == "running":
+            check_upgraded(phase)
             raise UsageError("the run is neither paused nor stopped; if it has finished, use `atoll run extend`")
         return await self._propose("resume", "running", change)
 
     async def rewind(self, outer_step: int, change: Change) -> Proposal:
-        return await self._propose("rewind", (await self.look()).state, change, outer_step)
+        phase = await self.look()
+        check_upgraded(phase, f"--rewind {outer_step}")
+        return await self._propose("rewind", phase.state, change, outer_step)
 
     async def set_bans(self, banned: Sequence[str], to: int | None = None, pardoned: Sequence[str] = ()) -> Proposal:
         """Propose a new list of banned peers, and with ``to`` also to rewind to that outer step.
@@ -313,6 +378,7 @@ class Steering:
         """
         self._distrusted = frozenset(banned)
         phase = await self.look()
+        check_upgraded(phase)
         settings = phase.manifest.replace(access={"banned": list(banned)})
         if pardoned:
             settings = settings.replace(audit={"pardoned": list(pardoned)})
@@ -356,7 +422,7 @@ class Steering:
 
     async def revised(self, change: Change) -> Manifest:
         """Return the newest settings with a change."""
-        current = self._log.newest.manifest
+        current = await self.current(change)
         values = change.values(current)
         if not any(key.startswith("data.") for key in values):
             return await _read_aside(revise, current, values)
@@ -379,17 +445,20 @@ class Steering:
         length: Length | None = None,
     ) -> Proposal:
         phase = self._log.newest
-        values, settings = change.values(phase.manifest), settings or await self.revised(change)
+        current = await self.current(change)
+        values = change.values(current)
+        settings = settings or await self.revised(change)
         bases, reached = await self.bases(to)
-        tuned, notes = await self._fine_tuned(settings, values, length, bases[0].head.outer_step)
+        tuned, notes = await self._fine_tuned(current, settings, values, length, bases[0].head.outer_step)
         if tuned is not None:
             settings = tuned
         elif kind == "extend" or "budget.rounds" not in values:
-            settings = with_same_budget(phase.manifest, settings, bases[0].head.outer_step)
-        is_new_data = DataConfig.from_table(settings.data).files != DataConfig.from_table(phase.manifest.data).files
+            settings = with_same_budget(current, settings, bases[0].head.outer_step)
+        is_new_data = settings.data.get("files") != current.data.get("files")
         if is_new_data and settings.tuning.server and "tuning.max_tokens" not in values:
             settings = await self._with_epochs_of_new_data(settings, bases[0])
         proposal = Proposal(phase, kind, status, bases, reached, settings, values.keys(), change.peers or None)
+        proposal.upgrade = self._upgrades.get(phase.id)
         proposal.notes += notes.lines
         proposal.warnings += notes.warnings
         if change.peers:
@@ -404,17 +473,11 @@ class Steering:
                 f"a long round skipped outer step {to}, so the run continues from the state before it, "
                 f"at outer step {proposal.outer_step}"
             )
-        if settings.protocol > phase.manifest.protocol:
-            proposal.warnings.append(
-                f"nodes whose atoll does not speak protocol {settings.protocol} exit until their volunteers update it, "
-                "and such servers stop archiving; update the servers first, and tell the others with "
-                "`atoll run announce --min-version`"
-            )
-        proposal.warnings += new_prompt_warnings(phase.manifest.data, settings.data)
-        known = unused_settings(phase.manifest) + crowding(phase.manifest)
+        proposal.warnings += new_prompt_warnings(current.data, settings.data)
+        known = unused_settings(current) + crowding(current)
         warnings = unused_settings(settings) + crowding(settings)
         proposal.warnings += [warning for warning in warnings if warning not in known]
-        if (weakness := weak_quorum(settings)) and not weak_quorum(phase.manifest):
+        if (weakness := weak_quorum(settings)) and not weak_quorum(current):
             proposal.warnings.append(f"{weakness}; raise it again when more nodes are present")
         auditor = settings.audit.auditor
         if auditor and phase.manifest.admits(auditor) and not settings.admits(auditor):
@@ -428,15 +491,14 @@ class Steering:
         if proposal.has_new_data:
             peers = self.bootstrap(change.peers)
             proposal.warnings += await check_sharing(self._transport, self._owner, settings, peers)
-            if not DataConfig.from_table(settings.data).val_path:
+            if is_new_data and not DataConfig.from_table(settings.data).val_path:
                 proposal.warnings.append("the validation data changes too, so the losses before and after differ")
         return proposal
 
     async def _fine_tuned(
-        self, settings: Manifest, values: Mapping[str, Any], length: Length | None, outer_step: int
+        self, current: Manifest, settings: Manifest, values: Mapping[str, Any], length: Length | None, outer_step: int
     ) -> tuple[Manifest | None, Notes]:
         """Return the settings of fine-tuning if ``settings`` give examples to a pre-trained model, and their notes."""
-        current = self._log.newest.manifest
         if "data.path" not in values or (not outer_step and is_pretraining(current.model)):
             return None, Notes()
         examples = await _read_aside(examples_after_text, current, settings)
@@ -510,7 +572,9 @@ class Steering:
         bases = await self._finder.at(to)
         # The data position does not go back, so the samples that preceded a divergence are skipped.
         phase = self._log.newest
-        has_same_data = (phase.holding(bases[0]) or phase).manifest.data == phase.manifest.data
+        earlier = phase.holding(bases[0]) or phase
+        # An outdated table can equal a current one, and yet stand for other samples.
+        has_same_data = earlier.manifest.data == phase.manifest.data and earlier.needs_upgrade == phase.needs_upgrade
         pairs = zip(bases, newest or bases, strict=True)
         return [
             replace(base, cursor=max(now.cursor, base.cursor if has_same_data else 0, key=leased_at))
@@ -562,7 +626,8 @@ class Steering:
             return {"signed": False}
         if proposal.settings is not None and proposal.has_new_data:
             peers = self.bootstrap(proposal.bootstrap)
-            await hand_over(self._transport, self._owner, proposal.settings, peers, self.folder / "files", say)
+            folder = self.folder / "files"
+            await hand_over(self._transport, self._owner, proposal.settings, peers, folder, say, self._copy)
         await self.client.phases(self.timeout)
         phase = self._log.newest
         if isinstance(proposal, Withdrawal) and phase.owners is proposal.phase.owners:

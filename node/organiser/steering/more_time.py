@@ -16,7 +16,6 @@ from atoll.protocol.base.errors import NetworkError, UsageError
 from atoll.protocol.base.units import format_duration, several
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
-from atoll.protocol.rules.tables.tuning_section import DATE_PROTOCOL
 from atoll.protocol.watch.outlook import Outlook
 from atoll.protocol.wire.ticket import format_time
 
@@ -34,7 +33,7 @@ MAX_GROWTH = 16
 async def propose_more_time(steering: Steering, change: Change, seconds: float) -> Proposal:
     """Propose to train for so many seconds longer. It raises like :meth:`.Steering.extend`."""
     phase = await steering.look()
-    current = phase.manifest
+    current = await steering.current(change)
     outlook = await _outlook_of(steering, phase)
     values = change.values(current)
     settings = revise(current, {key: value for key, value in values.items() if not key.startswith("data.")})
@@ -43,7 +42,7 @@ async def propose_more_time(steering: Steering, change: Change, seconds: float) 
     until = None
     date_notes = []
     # A budget that the owner has fixed replaces the date.
-    may_have_date = settings.protocol >= DATE_PROTOCOL and "budget.rounds" not in current.tuning.keep
+    may_have_date = "budget.rounds" not in current.tuning.keep
     if outlook is not None and outlook.until is not None and may_have_date:
         _check_date(outlook.until, current, now)
         is_over = phase.state == "stopped" or (outlook.end or math.inf) <= outlook.time
@@ -169,8 +168,8 @@ def _warnings(proposal: Proposal) -> list[str]:
     warnings = []
     if "budget.rounds" in set(settings.tuning.keep) - set(proposal.phase.manifest.tuning.keep):
         warnings.append(
-            f"no deadline is moved, because that needs protocol {DATE_PROTOCOL} and a server that specifies one. The "
-            "budget is then fixed; to keep following a deadline, restart your `atoll host` command with --until instead"
+            "no deadline is moved, because no server specifies one. The budget is then fixed; to keep following a "
+            "deadline, restart your `atoll host` command with --until instead"
         )
     signed_date = proposal.phase.manifest.tuning.until
     if settings.tuning.until < signed_date:

@@ -29,6 +29,7 @@ from ..expiry import DAY
 from .changes import Change, revise, with_same_budget
 from .live_run import Steering
 from .proposal import Proposal
+from .upgrade import check_upgraded
 
 WITHOUT_DATE = 365 * DAY
 """The seconds for which the permission lasts in a run without a date."""
@@ -83,7 +84,9 @@ def describe_permission(manifest: Manifest) -> str:
 
 async def propose_permission(steering: Steering, *, server: str | None, until: float | None) -> Proposal:
     """Propose to let a server tune the run: by default the one that may do so now, or else the first of the address."""
-    manifest = (await steering.look()).manifest
+    phase = await steering.look()
+    check_upgraded(phase)
+    manifest = phase.manifest
     if manifest.tuning_obstacle:
         raise UsageError(f"a server cannot tune a run with {manifest.tuning_obstacle}; use `atoll run set`")
     servers = steering.bootstrap()
@@ -115,11 +118,13 @@ async def tune_as_server(
     Raises:
         ManifestError: The settings are invalid, or beyond the permission.
         NetworkError: The run has left that phase, its state is in doubt, or too few members consent.
+        VersionError: The phase is outdated.
     """
     steering.is_server = True
     phase = await steering.look()
     if phase.number != number:
         raise NetworkError("the run has been changed meanwhile")
+    check_upgraded(phase)
     current = phase.manifest
     known = settings_of(current)
     # These would otherwise follow the new values.

@@ -24,6 +24,7 @@ from atoll.protocol.rules.allotments import epoch_units
 from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase, PhaseState
+from atoll.protocol.rules.versions import RETIRED
 from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.wire.cursor import leased_at
 from atoll.protocol.wire.transition import Base, Kind, Transition
@@ -31,6 +32,7 @@ from atoll.protocol.wire.transition import Base, Kind, Transition
 from ..drafts.data_checks import data_warnings, large_file_warnings, split_warnings
 from ..drafts.given import Given
 from ..drafts.manifest_defaults import budget_units
+from .upgrade import OLD_NODES_WARNING, Upgrade, has_todays_samples
 
 RESTART = "add inner.schedule_done=0.5 to enter the schedule again at its middle, or raise inner.final_lr"
 
@@ -55,6 +57,7 @@ class Proposal:
         reason: A remark for the run's history.
         fields: Further fields of ``--json``.
         own_rounds: The rounds of a phase that has its own budget and schedule, wherever the run is when it is signed.
+        upgrade: The newest phase under today's rules, if it is outdated. ``settings`` are then made from that.
     """
 
     phase: Phase
@@ -70,6 +73,7 @@ class Proposal:
     reason: str = ""
     fields: dict[str, Any] = field(default_factory=dict)
     own_rounds: int | None = None
+    upgrade: Upgrade | None = None
 
     def move_to(self, bases: Sequence[Base], reached: int | None) -> None:
         """Continue from other states."""
@@ -90,7 +94,17 @@ class Proposal:
 
     @property
     def has_new_data(self) -> bool:
-        return self.settings is not None and _data(self.settings).files != _data(self.phase.manifest).files
+        return self.settings is not None and self.settings.data.get("files") != self.phase.manifest.data.get("files")
+
+    @property
+    def _current(self) -> Manifest:
+        """The newest settings under today's rules."""
+        return self.phase.manifest if self.upgrade is None else self.upgrade.settings
+
+    @property
+    def _restarts_samples(self) -> bool:
+        """Whether an upgrade makes the bases' positions in the data meaningless."""
+        return self.upgrade is not None and not self.upgrade.has_same_samples
 
     @property
     def _moves_data(self) -> bool:
@@ -98,18 +112,18 @@ class Proposal:
         if self.settings is None:
             return False
         if _data(self.settings).weights is not None:
-            return self.settings.data != self.phase.manifest.data
-        return not _has_same_data(_data(self.settings), _data(self.phase.manifest))
+            return self.settings.data != self._current.data
+        return not _has_same_data(_data(self.settings), _data(self._current))
 
     def _mixed(self) -> Manifest | None:
         """Return the next settings, in which each source of a changed mixture continues where it is at the base."""
         settings = self.settings
         if settings is None or _data(settings).weights is None or not self._moves_data:
             return settings
-        old_data = _data(self.phase.manifest)
+        old_data = _data(self._current)
         paths = split_paths(_data(settings).path)
         starts = {path: self._position_in_data(DataConfig(source="files", path=path)) for path in paths}
-        cursor = self.bases[0].cursor if old_data.source in ("files", "hub") else 0
+        cursor = self.bases[0].cursor if old_data.source in ("files", "hub") and not self._restarts_samples else 0
         fields: dict[str, Any] = {"positions": positions_after(old_data, cursor, starts)}
         units = epoch_units(settings)
         if units and "data.epoch_units" not in self.given:
@@ -146,6 +160,8 @@ class Proposal:
         bases = self.bases
         if self._moves_data:
             bases = [replace(base, cursor=self._position_in_data()) for base in bases]
+        elif self._restarts_samples:
+            bases = [replace(base, cursor=0) for base in bases]
         return self.phase.next_transition(
             self.kind, bases, now=now, settings=self.scheduled(), bootstrap=self.bootstrap, reason=self.reason
         )
@@ -174,7 +190,7 @@ class Proposal:
         position = 0
         for later in self.phase.line[1:]:
             earlier = (later.previous or later).manifest
-            if _has_same_data(_data(earlier), data) and _data(earlier).weights is None:
+            if has_todays_samples(earlier) and _has_same_data(_data(earlier), data) and _data(earlier).weights is None:
                 start = earlier.chains[0].start
                 end = later.bases[0]
                 trained = (end.tokens - start.tokens) // context
@@ -196,12 +212,14 @@ class Proposal:
                 "no peer has a commit, so the run continues from outer step 0. If its server replaces a lost one, "
                 "that abandons all earlier work; start a node that has the state first"
             )
+        if self.upgrade is not None:
+            self.warnings.append(OLD_NODES_WARNING)
         if self._moves_data and self._position_in_data():
             assert self.settings is not None
             how = "with a new epoch" if epoch_units(self.settings) else "about where it left it"
             self.warnings.append(f"the run has used this data before, and continues {how}")
-        if self._moves_data and self.settings is not None and _data(self.settings).reader:
-            self.warnings += data_warnings(self.settings)  # The run's protocol may rule out the newest reader.
+        if self._moves_data and self.settings is not None and _data(self.settings).is_sharded:
+            self.warnings += data_warnings(self.settings)
             self.warnings += large_file_warnings(self.settings)
         elif self._moves_data and self.settings is not None and _data(self.settings).source == "text":
             context = read_model_table(self.settings.model).context
@@ -225,10 +243,11 @@ class Proposal:
         }
 
     def changes(self) -> Changes:
-        """Return the settings that change, apart from the bookkeeping of the schedule."""
+        """Return the settings that change, apart from the bookkeeping of the schedule and from retired fields."""
         before = settings_of(self.phase.manifest) | {"bootstrap": list(self.phase.bootstrap)}
         after = settings_of(self._mixed() or self.phase.manifest)
-        return differences(before, after | {"bootstrap": list(self.bootstrap or self.phase.bootstrap)})
+        changes = differences(before, after | {"bootstrap": list(self.bootstrap or self.phase.bootstrap)})
+        return {key: pair for key, pair in changes.items() if key not in RETIRED}
 
     @property
     def fill(self) -> float:
@@ -247,21 +266,25 @@ class Proposal:
             if self.reached is not None and step > self.reached:
                 where = f"to the abandoned outer step {step}, and give up what was trained instead"
         verb = "change" if self.kind == "set" else self.kind
+        if self.upgrade is not None:
+            verb = "upgrade" if self.kind == "set" else f"upgrade and {verb}"
         lines = [f"{verb} {first.name} (run {first.run_id.hex()[:12]}) {where}"]
         for key, pair in self.changes().items():
-            is_derived = key not in self.given and key != "bootstrap" and not key.startswith("data.")
+            is_derived = key not in self.given and key not in ("bootstrap", "protocol") and not key.startswith("data.")
             mark = " (derived)" if is_derived else ""
             text = describe_change(key, pair) if key in self.given else describe_consequence(key, pair)
             if text is not None:
                 lines.append(f"  {text}{mark}")
         if (rates := self.learning_rate()) is not None:
             lines.append("  learning rate: {before:.3g} -> {after:.3g} now, and {end:.3g} at the end".format(**rates))
+        if self.upgrade is not None and not self._moves_data:
+            lines.append(self.upgrade.describe())
         if self.settings is not None and self.status != "running":
             lines.append(self.describe_halt())
         return lines + self.notes
 
     def to_json(self) -> dict[str, Any]:
-        return {
+        fields = {
             "run_id": self.phase.first.run_id.hex(),
             "action": self.kind,
             "phase": self.phase.number + 1 + (self.settings is not None and self.status != "running"),
@@ -270,7 +293,10 @@ class Proposal:
             "changes": self.changes(),
             "learning_rate": self.learning_rate(),
             "warnings": self.warnings,
-        } | self.fields
+        }
+        if self.upgrade is not None:
+            fields["same_samples"] = not (self._restarts_samples or self._moves_data)
+        return fields | self.fields
 
 
 @dataclass
@@ -363,7 +389,7 @@ class Upload:
 
 @dataclass
 class Verdict:
-    """What ``atoll run tune`` shows if it has nothing to sign."""
+    """What ``atoll run tune`` and ``atoll run upgrade`` show if they have nothing to sign."""
 
     phase: Phase
     lines: list[str]

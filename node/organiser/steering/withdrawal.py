@@ -14,6 +14,7 @@ from atoll.protocol.wire.transition import Base
 
 from .live_run import Steering
 from .proposal import RESTART, Withdrawal, starts_of
+from .upgrade import check_upgraded
 
 
 async def propose_withdrawal(steering: Steering) -> Withdrawal:
@@ -53,6 +54,7 @@ async def withdrawal_of(
         propose_again: See :class:`Withdrawal`.
     """
     phase = steering.phase
+    check_upgraded(phase)
     warnings: list[str] = []
     confirmed = await _confirmed_bases(steering, suspects, warnings)
     bases = confirmed or await _placeholders(steering, phase)
