@@ -83,9 +83,10 @@ def node_hardware(manifest: Manifest, *, on_gpu: bool | None = None) -> str:
     is_pretrained = has_pretrained_model(manifest)
     frugal = Settings(checkpointing=True, optimizer=InnerConfig.from_table(manifest.inner).optimizer)
     on_cpu = host.host_memory(shape, replace(settings, on_gpu=False), is_pretrained=is_pretrained).total
+    data_bytes = 0 if manifest.is_outdated else cost_of(manifest).disk  # Today's reader may not understand its index.
     return describe_hardware(
         device_memory(shape, frugal).total if settings.on_gpu else 0,
         host.host_memory(shape, settings, is_pretrained=is_pretrained).total,
-        host.disk_space(shape, settings, is_pretrained=is_pretrained).total + cost_of(manifest).disk,
+        host.disk_space(shape, settings, is_pretrained=is_pretrained).total + data_bytes,
         on_cpu if may_use_cpus and is_pretrained else 0,
     )

@@ -45,6 +45,7 @@ from .adviser import keep_advising, tune_command
 from .folder import HostFolder
 from .observer_lines import show_observer
 from .tuner import Dates, Outcome, Request, Tuner
+from .upgrading import Attempt, Result, Upgrader
 
 log = logging.getLogger(__name__)
 
@@ -92,6 +93,8 @@ class Server:
     limits: ServerLimits | None = None
     traffic_words: Sequence[str] = ()
     """The options that give its planner the traffic budgets."""
+    upgrader: Upgrader | None = None
+    """It is None unless the run was outdated when the server started."""
 
     def dates_in(self, phase: Phase) -> Dates | None:
         """Return the run's dates, which the owner can move while the server runs."""
@@ -127,6 +130,10 @@ async def serve(server: Server, on_serving: Callable[[dict[str, Any]], None], wa
                 await _invite_observer(server, address, warn)
             on_serving(fields)
             duties = [asyncio.create_task(_observe(server, address, warn))]
+            if server.upgrader is not None:
+                attempt = partial(_upgrade_once, server, address)
+                upgrading = server.upgrader.run(fields["address"], _StoredPhases(server.folder).newest, attempt)
+                duties.append(asyncio.create_task(upgrading))
             if server.on_advice is not None:
                 duties.append(asyncio.create_task(_advise(server, address, fields["address"], server.on_advice)))
             try:
@@ -202,6 +209,7 @@ async def _advise(server: Server, address: RunAddress, shown: str, say: Callable
     """Keep looking at the run, and tune it if the server may. ``shown`` is the address for the organiser."""
     folder = server.folder
     phases = _StoredPhases(folder)
+    await _until(lambda: not phases.newest().needs_upgrade)  # Until then, nobody trains and nothing can be tuned.
     apply = partial(_tune_once, server, address)
 
     def dates() -> Dates | None:
@@ -260,8 +268,23 @@ async def _tune_once(server: Server, address: RunAddress, request: Request) -> O
         return Outcome("failed", f"the process that makes the change gave an unreadable answer: {error}")
 
 
-async def _output(server: Server, words: Sequence[str], module: str = "atoll") -> bytes:
-    """Run a child to its end, and return the JSON object that it prints.
+async def _upgrade_once(server: Server, address: RunAddress, attempt: Attempt) -> Result:
+    words = [str(address), str(server.key), str(server.folder.path), json.dumps(msgspec.to_builtins(attempt))]
+    try:
+        output = await _output(server, words, "atoll.node.hosting.upgrade_attempt", may_take_hours=True)
+        return msgspec.convert(json.loads(output), Result)
+    except AtollError as error:
+        return Result("failed", [str(error)])
+    except ChildFailed as error:
+        return Result("failed", [f"the process that upgrades it {error}"])
+    except ValueError as error:
+        return Result("failed", [f"the process that upgrades it gave an unreadable answer: {error}"])
+
+
+async def _output(
+    server: Server, words: Sequence[str], module: str = "atoll", *, may_take_hours: bool = False
+) -> bytes:
+    """Run a child to its end, and return the JSON object that it prints. One that reads the data ``may_take_hours``.
 
     Raises:
         AtollError: The child could not start, or has reported an ordinary error, such as a run without peers.
@@ -271,7 +294,7 @@ async def _output(server: Server, words: Sequence[str], module: str = "atoll") -
         assert process.stdout is not None
         try:
             # If wait_for is cancelled, it leaves the result of gather unread, and asyncio prints a traceback.
-            async with asyncio.timeout(PLAN_WITHIN):
+            async with asyncio.timeout(None if may_take_hours else PLAN_WITHIN):
                 output, errors, code = await asyncio.gather(process.stdout.read(), tail(process.stderr), process.wait())
         except TimeoutError:
             raise ChildFailed(f"did not answer within {PLAN_WITHIN:.0f} s") from None

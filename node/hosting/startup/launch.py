@@ -25,6 +25,7 @@ from ..server import Server
 from ..service_files import Service
 from ..time_zone import with_zone
 from ..tuner import Dates
+from ..upgrading import Upgrader
 from .context import Host
 from .observer_setup import observer_options
 from .steps import ReadyHost
@@ -52,7 +53,6 @@ def server_for(ready: ReadyHost) -> Server:
     observing = observer_options(host, manifest, summary.no_observer)
     # The options that came from variables are among the words, and the others are not meant for these peers.
     variables = {*command_line.variables("bootstrap"), *command_line.variables("observe")}
-    can_be_tuned = manifest.is_steerable and not manifest.stage_manifests
     dates = None
     if host.settings.until is not None:
         dates = Dates(host.settings.since or time.time(), host.settings.until)
@@ -68,12 +68,23 @@ def server_for(ready: ReadyHost) -> Server:
         local=ready.local,
         has_tickets=manifest.access.has_tickets,
         key=summary.key,
-        on_advice=command_line.say if can_be_tuned else None,
+        on_advice=None if manifest.stage_manifests else command_line.say,
         dates=dates,
         may_tune=may_tune,
         stated=stated,
         limits=_limits(host),
         traffic_words=host.options.traffic_words,
+        upgrader=_upgrader(host, summary.key) if host.folder.newest_phase().needs_upgrade else None,
+    )
+
+
+def _upgrader(host: Host, key: Path | None) -> Upgrader:
+    return Upgrader(
+        key,
+        copy=local_paths(host.options.data),
+        knows_all_commits=host.settings.planned is not None,
+        say=host.command_line.say,
+        warn=print_warning,
     )
 
 
@@ -96,7 +107,7 @@ def _bootstrap_words(host: Host, manifest: Manifest, public: Multiaddr) -> list[
         manifest=host.folder.manifest,
         state=host.folder.path,
         notify=notifying.stored_values(host.folder),
-        share_data=source in LOCAL_SOURCES or (manifest.is_steerable and source != "private"),
+        share_data=source != "private",
     )
     paths = local_paths(host.options.data) if source in LOCAL_SOURCES else []
     return [*host.command_line.words("bootstrap", options.by_name() | roles.by_name()), "--", *paths]
@@ -124,7 +135,7 @@ def write_service(ready: ReadyHost) -> Service:
 
 
 def _give_old_hours_a_zone(host: Host) -> None:
-    """Up to 0.7.0, hours were stored without their zone. A plain start leaves them so, as it may be in a container."""
+    """A ``host.json`` of 0.7.0 has hours without a zone. A plain start may be in a container, and leaves them so."""
     hours = with_zone(host.settings.hours)
     if hours != host.settings.hours:
         print_warning(f"the expected hours had no time zone, and are now {hours!r}; --expected-hours changes them")

@@ -1,0 +1,85 @@
+"""The process that tries once to upgrade a hosted run, so that the server keeps neither its memory nor the key.
+
+Its arguments are the run's address, the owner's key, the server's folder, and an :class:`.upgrading.Attempt` as JSON.
+It prints an :class:`.upgrading.Result`.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+
+import msgspec
+
+from atoll.node.data.row_cache import remembering
+from atoll.node.organiser.steering.live_run import Steering, open_steering
+from atoll.node.organiser.steering.proposal import NothingLeft, Proposal
+from atoll.protocol.base.disk import temporary_folder
+from atoll.protocol.base.errors import AtollError, DataError, ManifestError, VersionError
+from atoll.protocol.base.shutdown import run_to_end
+
+from .folder import HostFolder
+from .upgrading import Attempt, Result
+
+TIMEOUT = 60.0
+NO_COMMIT = (
+    "no peer has a commit of it, and nodes that are offline may; start those, or continue without their work with "
+    "`atoll run upgrade`"
+)
+
+
+async def try_upgrade(steering: Steering, attempt: Attempt) -> Result:
+    """Sign what ``atoll run upgrade`` would, unless that needs a person to read its warnings first."""
+    try:
+        return await _upgrade(steering, attempt)
+    except (NothingLeft, DataError, ManifestError, VersionError) as error:
+        return Result("refused", [str(error)])
+    except AtollError as error:
+        return Result("failed", [str(error)])
+
+
+async def _upgrade(steering: Steering, attempt: Attempt) -> Result:
+    phase = await steering.look()
+    if not phase.needs_upgrade:
+        return Result("done")
+    if phase.state != "running":
+        return Result("refused", [f"it is {phase.state}; `atoll run resume` upgrades and continues it"])
+    bases, _ = await steering.bases(None)
+    if not attempt.knows_all_commits and not any(base.head.height for base in bases):
+        return Result("failed", [NO_COMMIT])
+    if attempt.needs_nodes and steering.state_warnings():
+        return Result("failed")
+
+    with remembering():
+        proposal = await steering.upgrade([Path(path) for path in attempt.copy])
+    assert isinstance(proposal, Proposal)
+    assert proposal.upgrade is not None
+    await steering.carry_out(proposal, 0.0, lambda line: None)
+    lines = [
+        f"Upgraded the run at outer step {proposal.outer_step}. It keeps its address, weights and credits.",
+        f"As for the data, {proposal.upgrade.describe()}.",
+    ]
+    return Result("done", lines, proposal.warnings)
+
+
+async def _run(address: str, key: Path, folder: HostFolder, attempt: Attempt, scratch: Path) -> int:
+    try:
+        pinned = [folder.files, folder.uploads]
+        async with open_steering(address, key, scratch, TIMEOUT, quiet=True, pinned=pinned) as steering:
+            result = await try_upgrade(steering, attempt)
+    except AtollError as error:
+        result = Result("failed", [str(error)])
+    print(json.dumps(msgspec.to_builtins(result)), flush=True)  # Unlike msgspec, json can hold any path.
+    return 0
+
+
+def main() -> int:
+    address, key, state, text = sys.argv[1:]
+    attempt = msgspec.convert(json.loads(text), Attempt)
+    with temporary_folder("atoll-upgrade-") as scratch:
+        return run_to_end(_run(address, Path(key), HostFolder(Path(state)), attempt, scratch))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,106 @@
+"""Upgrades a hosted run of an earlier protocol, or tells the organiser how. :mod:`.upgrade_attempt` signs."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from atoll.protocol.base.retry import RetryDelay
+from atoll.protocol.rules.phases import Phase
+
+NODES_RETURN_WITHIN = 45.0
+"""Seconds after the server's start in which only a state that nodes confirm is signed. They may have trained on."""
+RETRY_AFTER = (10.0, 60.0)
+"""The least and the most seconds between two attempts."""
+OUTDATED = "This run has the rules of an earlier atoll"
+
+
+class Attempt(msgspec.Struct, frozen=True):
+    """What one attempt to upgrade may rely on."""
+
+    copy: list[str]
+    """The paths of the server's ``--data``."""
+    needs_nodes: bool
+    """Whether to wait rather than sign a state that too few nodes confirm."""
+    knows_all_commits: bool
+    """Whether this folder has served the run from its start. Otherwise an empty archive proves nothing."""
+
+
+class Result(msgspec.Struct, frozen=True):
+    """What has become of an :class:`Attempt`. One that has failed may succeed later, unlike one that was refused."""
+
+    status: Literal["done", "failed", "refused"]
+    lines: list[str] = []
+    warnings: list[str] = []
+
+
+@dataclass(frozen=True)
+class Upgrader:
+    """The upgrade of one server's run.
+
+    Args:
+        key: The owner's key, if it is on this machine.
+        copy: The paths of the server's ``--data``.
+        knows_all_commits: See :class:`Attempt`.
+        say: Prints a line.
+        warn: Prints a warning.
+    """
+
+    key: Path | None
+    copy: Sequence[str]
+    knows_all_commits: bool
+    say: Callable[[str], None]
+    warn: Callable[[str], None]
+
+    async def run(
+        self, address: str, newest: Callable[[], Phase], attempt: Callable[[Attempt], Awaitable[Result]]
+    ) -> None:
+        """Try until the run is upgraded, or only the organiser can help. ``address`` is the one to show."""
+        phase = newest()
+        if not phase.needs_upgrade:
+            return
+        if phase.state != "running":
+            self.say(f"{OUTDATED}, and is {phase.state}. To upgrade and continue it, the owner runs:")
+            self._show_command("resume", address)
+            return
+        if self.key is None:
+            self.say(f"{OUTDATED}, so nobody trains. Unless it has finished, the owner continues it with:")
+            self._show_command("upgrade", address)
+            return
+
+        self.say(f"{OUTDATED}. The server upgrades it as soon as it knows the newest state.")
+        loop = asyncio.get_running_loop()
+        started = loop.time()
+        delay = RetryDelay(*RETRY_AFTER)
+        told: list[str] = []
+        while newest().needs_upgrade:
+            patience = started + NODES_RETURN_WITHIN - loop.time()
+            result = await attempt(Attempt(list(self.copy), patience > 0, self.knows_all_commits))
+            if result.status != "failed":
+                self._report(result)
+                return
+            if result.lines and result.lines != told:
+                told = result.lines
+                self.say(f"The server cannot upgrade the run yet, and will try again: {' '.join(told)}")
+            seconds = delay.next()
+            if patience > 0:
+                seconds = min(seconds, max(started + NODES_RETURN_WITHIN - loop.time(), 0.0))
+            await asyncio.sleep(seconds)
+
+    def _report(self, result: Result) -> None:
+        if result.status == "refused":
+            self.say(f"The server has not upgraded the run: {' '.join(result.lines)}")
+            return
+        for line in result.lines:
+            self.say(line)
+        for warning in result.warnings:
+            self.warn(warning)
+
+    def _show_command(self, name: str, address: str) -> None:
+        self.say(f"    {shlex.join(['atoll', 'run', name, address, '--key', str(self.key or 'owner.key')])}")
