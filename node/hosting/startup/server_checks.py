@@ -20,6 +20,7 @@ from atoll.protocol.wire.transport import PeerId
 
 from .. import HTTP_PORT, PORT, licensing, publishing
 from ..folder import HostFolder, Settings
+from ..foreign_ipv6 import warn_of_foreign_ipv6
 from ..home_router import ask_router, check_router
 from ..options import HostOptions, ServerOptions
 from ..reachability import check_public, free_ports, public_address
@@ -76,6 +77,7 @@ def check_server(options: ServerOptions, before: ServerOptions, peer: PeerId | N
     if public is None:
         public = public_address(asyncio.run(ask_router(forwarded, peer)), (), ports[0])
     elif not options.skip_check:
+        warn_of_foreign_ipv6(public)
         try:
             asyncio.run(_check_way(options, public, places, forwarded, peer))
         except NetworkError as error:
