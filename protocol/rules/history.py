@@ -65,9 +65,20 @@ def has_todays_samples(manifest: Settings) -> bool:
     source = data.get("source", "stdlib")
     if manifest.model.get("source") == "module":
         return True
-    if source == "stdlib":
-        return "tokenizer" not in manifest.model or data.get("sampling") == 2
-    return data.get("sampling") == 3 and (source == "text" or data.get("reader") == 5)
+    if source not in ("stdlib", "text"):
+        return has_todays_order(manifest) and data.get("reader") == 5
+    reads_bytes = not manifest.model.keys() & {"source", "tokenizer", "tokenizer_hash"}
+    if not reads_bytes and not data.get("examples"):  # Its documents had no BOS.
+        return False
+    if source == "text":
+        return has_todays_order(manifest)
+    # The standard library has always had whole files held out, and `sampling = 2` only added BOS to its sequences.
+    return data.get("sampling") == 2 or (reads_bytes and "sampling" not in data)
+
+
+def has_todays_order(manifest: Settings) -> bool:
+    """Return whether an outdated manifest draws its samples from an index or a text as a run of today does."""
+    return manifest.data.get("sampling") == 3
 
 
 def without_retired(tables: Mapping[str, Any]) -> dict[str, Any]:

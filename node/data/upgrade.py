@@ -1,0 +1,239 @@
+"""Carries the ``[data]`` table of an outdated manifest over to today's reader.
+
+The files are never chosen again. A folder may have gained private files since it was signed, and today's converters
+give another text. So the stored index says which files there are, what each is used for, and which source it is from.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import itertools
+import os
+import posixpath
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import AnyModelConfig, read_model_table
+from atoll.node.models.data_config import DataConfig
+from atoll.node.models.files import looking_in
+from atoll.node.models.isolation import can_isolate
+from atoll.protocol.base.errors import DataChanged, DataError
+from atoll.protocol.base.printable import printable
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.sync.file_list import converted_path, hash_range, local_paths
+from atoll.protocol.sync.locations import SCHEME
+
+from . import load
+from .cache import write_atomically
+from .candidates import Candidate, Selection
+from .converted_files import keep, locate_copy
+from .formats.columns import NoTextColumn
+from .formats.documents import find_columns
+from .formats.streams import Source
+from .hub import Location, address_of, repository_of, survey_hub
+from .index import Index, IndexedFile
+from .pinning import complete_survey, pin_survey, progress_watcher, read_pinned, with_epoch_units
+from .sources import has_sources
+from .survey import Survey, survey_selection
+from .tokens.templates import with_needed_template
+from .tokens.tokenizer import Tokenizer, load_tokenizer
+
+
+@dataclass(frozen=True)
+class UpgradedData:
+    """The data of a run after its upgrade."""
+
+    table: dict[str, Any]
+    """The new ``[data]`` table. Its paths are those of the old one."""
+    has_same_samples: bool
+    """Whether each sample unit stands for the same sample as before, so that the cursor can go on."""
+
+
+class _Entry(NamedTuple):
+    """A file of the stored index, with what its shard says of it."""
+
+    file: IndexedFile
+    source: int
+    is_validation: bool
+
+
+def upgraded_data(manifest: Manifest, *, copy: Sequence[Path] = (), folders: Sequence[Path] = ()) -> UpgradedData:
+    """Return the data of an outdated manifest under today's rules. A new index is kept for :func:`.pinning.publish`.
+
+    Args:
+        manifest: The settings of the run's newest phase.
+        copy: Where the data is, if not where it was signed.
+        folders: Folders with files under their hashes: the index, converted text, the tokenizer and uploaded data.
+
+    Raises:
+        DataError: The data has to be read again, and some of it is not on this machine.
+        NetworkError: The same, and the Hub cannot be reached.
+    """
+    from atoll.protocol.rules import history
+
+    table = history.without_retired({"data": manifest.data})["data"]
+    if history.has_todays_samples(manifest):
+        return UpgradedData(table, has_same_samples=True)
+    config = DataConfig.from_table(table)
+    if config.source in ("stdlib", "private"):  # Their pins do not depend on the reader.
+        return UpgradedData(table, has_same_samples=False)
+    model = read_model_table(manifest.model)
+    signed = config.located(*folders)
+    roots = [*copy, *filter(os.path.exists, local_paths(signed.path, signed.val_path))]
+    if config.source == "text":
+        return UpgradedData(table | _text_pins(config, model.context, roots), has_same_samples=False)
+
+    with looking_in(*folders):
+        pinned = _pinned_again(config, model, roots, folders)
+    if pinned.files == config.files and history.has_todays_order(manifest):
+        return UpgradedData(table, has_same_samples=True)
+    if pinned.weights and pinned.epoch_units:  # The window of a mixture has followed from its old positions.
+        pinned = pinned.model_copy(update={"epoch_units": None})
+    budget_units = manifest.round_tokens * manifest.budget.rounds // model.context
+    return UpgradedData(with_epoch_units(pinned, model, budget_units).to_table(), has_same_samples=False)
+
+
+def _text_pins(config: DataConfig, context: int, roots: Sequence[Path]) -> dict[str, Any]:
+    """Return ``too_small`` if the text is here and needs it. Only the model card shows it, so no copy is demanded."""
+    for root in roots:
+        with contextlib.suppress(DataError):
+            corpus = load(config.model_copy(update={"path": str(root)}), context)
+            return {"too_small": True} if corpus.trains_all else {}
+    return {}
+
+
+def _pinned_again(
+    config: DataConfig, model: AnyModelConfig, roots: Sequence[Path], folders: Sequence[Path]
+) -> DataConfig:
+    """Return ``config`` with the pins of a new index, which has the files of the stored one."""
+    content = read_pinned(config, *(folder / str(config.files) for folder in folders))
+    if content is None:
+        raise DataError(
+            "the upgrade has to read the run's data again, and the list of its files is not on this machine; upgrade "
+            "the run on the machine of `atoll host`, or where its manifest has its .files folder"
+        )
+    stored = Index.decode(content)
+    tokenizer = load_tokenizer(spec_of(model).tokenizer_folder())
+    packing = config.packing or ("best-fit" if can_isolate(model) else "single")
+    unpinned = config.model_copy(update={"packing": packing, "positions": None, "too_small": None})
+    with tempfile.TemporaryDirectory(prefix="atoll-data-") as scratch:
+        local_files = [file for file in stored.files if file.origin is None and config.source != "hub"]
+        paths = _find_files(local_files, roots, folders, Path(scratch))
+
+        def pin(config: DataConfig) -> DataConfig:
+            survey = _survey_stored(stored, paths, config, tokenizer)
+            complete_survey(survey, config, tokenizer, model.context)
+            return pin_survey(survey, config)
+
+        _, pinned = with_needed_template(unpinned, pin)
+    # A manifest may be public, so it must not begin to quote the data.
+    return pinned.model_copy(update={"system_prompt": config.system_prompt})
+
+
+def _find_files(
+    files: Sequence[IndexedFile], roots: Sequence[Path], folders: Sequence[Path], scratch: Path
+) -> dict[str, Path]:
+    """Return the verified path of each file, by its name."""
+    paths = {}
+    for number, file in enumerate(files):
+        for folder in folders:
+            if (converted := converted_path(folder, file)).is_file():
+                keep(file, converted)
+        if (joined := _join_pieces(file, folders, scratch / str(number))) is not None:
+            paths[file.name] = joined
+    others = [file for file in files if file.name not in paths]
+    try:
+        found = locate_copy(others, roots, progress_watcher()) if others else []
+    except DataChanged as error:
+        raise DataError(
+            f"the upgrade has to read the run's data again, and {printable(error.file)} is missing or differs from the "
+            "signed file; give a copy of the data as it was signed with --data COPY"
+        ) from None
+    return paths | {file.name: path for file, path in zip(others, found, strict=True)}
+
+
+def _join_pieces(file: IndexedFile, folders: Sequence[Path], target: Path) -> Path | None:
+    """Return a path with the content of a file that was uploaded to a server in pieces, or None if one is missing."""
+    paths = []
+    for piece in file.pieces:
+        present = (folder / piece.digest for folder in folders if (folder / piece.digest).is_file())
+        path = next((path for path in present if hash_range(path, hashlib.sha256()) == piece.digest), None)
+        if path is None:
+            return None
+        paths.append(path)
+    if len(paths) == 1:
+        return paths[0]
+    write_atomically(target, (path.read_bytes() for path in paths))
+    return target
+
+
+def _entries(stored: Index) -> Iterator[_Entry]:
+    for shard, members in zip(stored.shards, stored.members(), strict=True):
+        yield from (_Entry(member.file, shard.source, shard.is_validation) for member in members if not member.offset)
+
+
+def _survey_stored(stored: Index, paths: Mapping[str, Path], config: DataConfig, tokenizer: Tokenizer) -> Survey:
+    """Survey the files of an index in its order and under its names, as :func:`.sources.survey_sources` does."""
+    if not has_sources(config):
+        return _survey_group(list(_entries(stored)), paths, config, tokenizer)
+    whole = Survey(Selection(), Index(1, [], [], sources=stored.sources))
+    for (source, _), grouped in itertools.groupby(_entries(stored), _group_of):
+        entries = list(grouped)
+        is_held = entries[0].is_validation  # Training files come first, so this is a group of --val-data.
+        if is_held:
+            entries = [entry._replace(is_validation=False) for entry in entries]
+        part = _survey_group(entries, paths, config.of_source(source), tokenizer)
+        part.first_shard = len(whole.index.shards)
+        for entry, file, indexed in zip(entries, part.selection.files, part.index.files, strict=True):
+            whole.selection.files.append(replace(file, name=entry.file.name))
+            whole.index.files.append(msgspec.structs.replace(indexed, name=entry.file.name, origin=entry.file.origin))
+        for shard in part.index.shards:
+            is_validation = is_held or shard.is_validation
+            whole.index.shards.append(msgspec.structs.replace(shard, source=source, is_validation=is_validation))
+        whole.parts.append(part)
+    return whole
+
+
+def _group_of(entry: _Entry) -> tuple[int, object]:
+    """Return what the files of one survey have in common. Local ones are in a folder that has the survey's name."""
+    if entry.file.origin is None:
+        return entry.source, entry.file.name.partition("/")[0]
+    return entry.source, Location.parse(entry.file.origin)[:2]
+
+
+def _survey_group(
+    entries: Sequence[_Entry], paths: Mapping[str, Path], config: DataConfig, tokenizer: Tokenizer
+) -> Survey:
+    """Survey files that are all local, or all from one Hub data set."""
+    if entries[0].file.name not in paths:
+        return _survey_hub_files(entries, config, tokenizer)
+    files = []
+    for file, _, is_validation in entries:
+        path = paths[file.name]
+        try:
+            column = find_columns(Source(file.name, path), config)
+        except NoTextColumn:  # A new run would have to name the column that this one has been trained on.
+            column = str(file.column)
+        split = "validation" if is_validation else "train"
+        files.append(Candidate(file.name, file.size, path, split=split, column=column, root=file.name))
+    return survey_selection(Selection(files), config, tokenizer, progress_watcher())
+
+
+def _survey_hub_files(entries: Sequence[_Entry], config: DataConfig, tokenizer: Tokenizer) -> Survey:
+    """List the data set at its pinned commit, whose card says whether it has examples, and take only these files."""
+    files = []
+    for file, _, is_validation in entries:
+        _, name = address_of(config, file)
+        split = "validation" if is_validation else "train"
+        files.append(Candidate(name, file.size, digest=file.pieces[0].digest, is_named=True, split=split))
+    config, _ = address_of(config, entries[0].file)
+    folder = posixpath.commonpath([posixpath.dirname(file.name) for file in files])
+    path = f"{SCHEME}{repository_of(config).repository}/{folder}"
+    return survey_hub(config.model_copy(update={"path": path, "val_path": None}), tokenizer, lambda listed: files)
