@@ -92,7 +92,7 @@ def upgraded_data(manifest: Manifest, *, copy: Sequence[Path] = (), folders: Seq
 
     with looking_in(*folders):
         pinned = _pinned_again(config, model, roots, folders)
-    if pinned.files == config.files and history.has_todays_order(manifest):
+    if pinned.files == config.files and history.has_todays_order(manifest.data, manifest.model):
         return UpgradedData(table, has_same_samples=True)
     if pinned.weights and pinned.epoch_units:  # The window of a mixture has followed from its old positions.
         pinned = pinned.model_copy(update={"epoch_units": None})
@@ -129,8 +129,7 @@ def _pinned_again(
 
         def pin(config: DataConfig) -> DataConfig:
             survey = _survey_stored(stored, paths, config, tokenizer)
-            complete_survey(survey, config, tokenizer, model.context)
-            return pin_survey(survey, config)
+            return pin_survey(config, complete_survey(survey, config, tokenizer, model.context))
 
         _, pinned = with_needed_template(unpinned, pin)
     # A manifest may be public, so it must not begin to quote the data.

@@ -30,6 +30,7 @@ from atoll.protocol.base.filesystem import check_visible, set_aside
 from atoll.protocol.base.private_files import make_private_folder
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.position import Position
+from atoll.protocol.rules.versions import PROTOCOL
 from atoll.protocol.storage.checkpoints import MAX_HEADER, file_pieces, float32_header
 
 from .catalog import spec_of
@@ -98,7 +99,7 @@ class Provenance:
     """The ``[inner]`` table, whose optimizer and batch a run that continues from these weights keeps."""
 
     credits: dict[str, int] = field(default_factory=dict)
-    """The tokens of each contributor, summed over the stages. atoll 0.2.0 did not record them."""
+    """The tokens of each contributor, summed over the stages. Checkpoints of 0.2.0 lack them."""
     uncredited: int = 0
     """The tokens whose contributors the writer does not know."""
     results: dict[str, list[tuple[int, float]]] = field(default_factory=dict)
@@ -110,12 +111,14 @@ class Provenance:
     revoked: dict[str, int] = field(default_factory=dict)
     """For each member that has failed its audits, the counted tokens that were taken from its credits."""
     earlier_data: list[EarlierData] = field(default_factory=list)
-    """What the run trained on before ``data``, oldest first. Releases up to 0.9.0 did not record it."""
+    """What the run trained on before ``data``, oldest first. Checkpoints of 0.9.0 and before lack it."""
+    protocol: int = 0
+    """The protocol under which ``data`` was trained, or 0 in checkpoints of 0.11.0 and before."""
 
     @classmethod
     def of(cls, manifest: Manifest, commit: str, contributors: Mapping[str, str]) -> Provenance:
         """Return the provenance of weights that were trained with the settings of ``manifest``."""
-        return cls(commit, dict(manifest.data), dict(contributors), dict(manifest.inner))
+        return cls(commit, dict(manifest.data), dict(contributors), dict(manifest.inner), protocol=manifest.protocol)
 
 
 @dataclass(frozen=True)
@@ -130,8 +133,26 @@ class Checkpoint:
     def data(self) -> DataConfig:
         """The fields of the run's ``[data]`` table that decide how a prompt becomes tokens."""
         table = self.provenance.data
-        keys = ("examples", "chat_template", "system_prompt")
+        keys = ("chat_template", "system_prompt")
         return DataConfig.from_table({key: table[key] for key in keys if key in table})
+
+    @property
+    def has_bos(self) -> bool:
+        """Whether the trained texts began with the tokenizer's BOS token, so that a prompt should too."""
+        if self.provenance.protocol >= PROTOCOL:
+            return True
+        from atoll.protocol.rules import history
+
+        return history.has_bos(self.provenance.data)
+
+    @property
+    def has_todays_validation(self) -> bool:
+        """Whether what today's reader holds out of the run's data is what the run has held out."""
+        if self.provenance.protocol >= PROTOCOL:
+            return True
+        from atoll.protocol.rules import history
+
+        return history.has_todays_order(self.provenance.data, self.metadata.model)
 
 
 def save(

@@ -58,7 +58,7 @@ def generate(
         ResourceError: The device is absent or full.
     """
     found = load(checkpoint)
-    return sample(found.params, found.model, prompt, tokens, temperature, seed, device, found.data)
+    return sample(found.params, found.model, prompt, tokens, temperature, seed, device, found.has_bos)
 
 
 def sample(
@@ -69,15 +69,15 @@ def sample(
     temperature: float = 0.8,
     seed: int = 0,
     device: str = "cpu",
-    data: DataConfig | None = None,
+    has_bos: bool = True,
 ) -> str:
     """Like :func:`generate`, from a flat float32 vector. Bytes that are not valid UTF-8 become U+FFFD.
 
-    ``data`` is the run's ``[data]`` table, which says whether its texts start with the tokenizer's BOS token.
+    ``has_bos`` is :attr:`.Checkpoint.has_bos`.
     """
     tokenizer = load_tokenizer(spec_of(model).tokenizer_folder())
     own = tokenizer.encode(prompt)
-    start = _as_document(own, tokenizer, data)
+    start = _as_document(own, tokenizer, has_bos)
     stops = [] if isinstance(tokenizer, ByteTokenizer) else [tokenizer.end_of_text]
     following = _continuation(params, model, start, tokenizer.size, temperature, seed, device)
     return tokenizer.decode(own + _until(stops, tokens, following))
@@ -109,7 +109,7 @@ class Answerer:
 
     ::
 
-        answerer = Answerer(checkpoint.model, checkpoint.data)
+        answerer = Answerer(checkpoint.model, checkpoint.data, has_bos=checkpoint.has_bos)
         answerer.load(checkpoint.params)
         answerer.answer([{"role": "user", "content": "When is high water?"}])
 
@@ -118,6 +118,7 @@ class Answerer:
         data: The ``[data]`` table, which decides how a prompt becomes tokens.
         device: The device to compute on.
         built: A flat vector on that device and the network that uses it, to save the memory of a second model.
+        has_bos: Whether a prompt of plain text begins with the tokenizer's BOS token.
 
     Raises:
         ResourceError: The device is absent or full.
@@ -129,6 +130,8 @@ class Answerer:
         data: DataConfig,
         device: str = "cpu",
         built: tuple[torch.Tensor, Network] | None = None,
+        *,
+        has_bos: bool = True,
     ) -> None:
         import torch
 
@@ -137,6 +140,7 @@ class Answerer:
 
         spec = spec_of(model)
         self._data = data
+        self._has_bos = has_bos
         self._device = choose_device(device)
         self.tokenizer = load_tokenizer(spec.tokenizer_folder())
         self._stops = generation_settings(model, self.tokenizer, data)["eos_token_id"]
@@ -161,12 +165,12 @@ class Answerer:
             DataError: It is a conversation, and the run has no chat template or its template rejects it.
         """
         if isinstance(prompt, str):
-            return self.follow(_as_document(self.tokenizer.encode(prompt), self.tokenizer, self._data), tokens)
+            return self.follow(_as_document(self.tokenizer.encode(prompt), self.tokenizer, self._has_bos), tokens)
         return self.follow(self.prompt_tokens(Example(prompt)), tokens)
 
     @cached_property
     def _chat(self) -> Chat:
-        return Chat(self.tokenizer, self._data, is_corrected=True)
+        return Chat(self.tokenizer, self._data)
 
     def prompt_tokens(self, example: Example, *, is_chat: bool = True) -> list[int]:
         """Return the tokens that precede, in training, an answer to the messages of ``example``.
@@ -182,7 +186,7 @@ class Answerer:
                     tokens += [*self.tokenizer.encode(turn["content"]), self.tokenizer.end_of_text]
                 else:
                     tokens += self.tokenizer.encode(turn["content"] + "\n")
-            return _as_document(tokens, self.tokenizer, self._data)
+            return _as_document(tokens, self.tokenizer, self._has_bos)
         try:
             return self.tokenizer.encode(self._chat.render(example.messages, example.variables, is_prompt=True).text)
         except LeftOut as reason:
@@ -220,9 +224,9 @@ class Answerer:
         return whole.removeprefix(before) if whole.startswith(before) else self.tokenizer.decode(kept)
 
 
-def _as_document(tokens: list[int], tokenizer: Tokenizer, data: DataConfig | None) -> list[int]:
+def _as_document(tokens: list[int], tokenizer: Tokenizer, has_bos: bool) -> list[int]:
     # Without BOS, a document begins after the token that ends the one before it.
-    return (tokenizer.start if data is not None and data.examples else []) + tokens or [tokenizer.end_of_text]
+    return (tokenizer.start if has_bos else []) + tokens or [tokenizer.end_of_text]
 
 
 def generation_settings(model: AnyModelConfig, tokenizer: Tokenizer, data: DataConfig) -> dict[str, Any]:

@@ -62,23 +62,25 @@ def has_todays_samples(manifest: Settings) -> bool:
     The converters do not matter, because their text is what was pinned.
     """
     data = manifest.data
-    source = data.get("source", "stdlib")
-    if manifest.model.get("source") == "module":
-        return True
-    if source not in ("stdlib", "text"):
-        return has_todays_order(manifest) and data.get("reader") == 5
-    reads_bytes = not manifest.model.keys() & {"source", "tokenizer", "tokenizer_hash"}
-    if not reads_bytes and not data.get("examples"):  # Its documents had no BOS.
+    # Reader 4 differs only in that it trains blank answers. Whether there are any shows when the files are read.
+    is_reader_certain = data.get("source", "stdlib") in ("stdlib", "text") or data.get("reader") == 5
+    return manifest.model.get("source") == "module" or (has_todays_order(data, manifest.model) and is_reader_certain)
+
+
+def has_todays_order(data: Mapping[str, Any], model: Mapping[str, Any]) -> bool:
+    """Return whether the pins in an outdated ``[data]`` table give the same sequences and validation set today."""
+    reads_bytes = not model.keys() & {"source", "tokenizer", "tokenizer_hash"}
+    if not reads_bytes and not has_bos(data):
         return False
-    if source == "text":
-        return has_todays_order(manifest)
+    if data.get("source", "stdlib") != "stdlib":
+        return data.get("sampling") == 3
     # The standard library has always had whole files held out, and `sampling = 2` only added BOS to its sequences.
     return data.get("sampling") == 2 or (reads_bytes and "sampling" not in data)
 
 
-def has_todays_order(manifest: Settings) -> bool:
-    """Return whether an outdated manifest draws its samples from an index or a text as a run of today does."""
-    return manifest.data.get("sampling") == 3
+def has_bos(data: Mapping[str, Any]) -> bool:
+    """Return whether the documents of an outdated ``[data]`` table began with the tokenizer's BOS token."""
+    return bool(data.get("examples"))
 
 
 def without_retired(tables: Mapping[str, Any]) -> dict[str, Any]:

@@ -76,7 +76,7 @@ def _first_line(content: str) -> str:
 
 
 def _rendered(template: str, messages: list[dict[str, str]], tokenizer: Tokenizer) -> str | None:
-    data = DataConfig(examples=True).model_copy(update={"chat_template": template})  # A manifest's is limited in size.
+    data = DataConfig().model_copy(update={"chat_template": template})  # A manifest's is limited in size.
     with contextlib.suppress(LeftOut, DataError):
-        return Chat(tokenizer, data, is_corrected=True).render(messages, {}, is_prompt=True).text
+        return Chat(tokenizer, data).render(messages, {}, is_prompt=True).text
     return None

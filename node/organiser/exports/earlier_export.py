@@ -20,7 +20,7 @@ class _Record(msgspec.Struct):
     run: str
     files: list[str]
     blake3: dict[str, str] = {}
-    """The result of :func:`file_hashes`. Releases up to 0.6.0 did not record it."""
+    """The result of :func:`file_hashes`. Exports of 0.6.0 and before lack it."""
 
 
 def file_hashes(folder: Path) -> dict[str, str]:

@@ -41,7 +41,7 @@ def modelfile(tokenizer: Tokenizer, data: DataConfig) -> str:
     """Return the Modelfile for a model in the same folder, and warn if it cannot have the run's chat template."""
     if isinstance(tokenizer, ByteTokenizer) or template_of(tokenizer, data) is None:
         return _SOURCE
-    chat = Chat(tokenizer, data, is_corrected=True)
+    chat = Chat(tokenizer, data)
     joints = _joints(chat, [_DIALOGUE[:1], _DIALOGUE])
     if joints is None:
         warn([f"the chat template cannot be translated for Ollama; to use Ollama, add a TEMPLATE to the {MODELFILE}"])

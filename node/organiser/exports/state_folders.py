@@ -49,8 +49,6 @@ def read_phases(folders: Sequence[Path], first: Manifest) -> tuple[PhaseLog, lis
         VersionError: This version cannot read the newest phase.
     """
     log, damage = PhaseLog(first, Ed25519Signer.generate()), list[str]()
-    if not first.is_steerable:
-        return log, damage
     for folder in folders:
         path, warnings = folder / FOLDER / FILE, list[str]()
         try:
@@ -73,7 +71,7 @@ def known_audits(folders: Sequence[Path], phase: Phase) -> AuditBook:
 
 
 def known_names(folders: Sequence[Path], wanted: Collection[str]) -> dict[str, str]:
-    """Return the names that state folders remember. If a ``wanted`` peer has none, look where atoll 0.2.0 kept them."""
+    """Return the names that state folders remember. If a ``wanted`` peer has none, look where folders of 0.2.0 have them."""
     names = read_names(folders)
     for read in (_leaderboard_names, lambda folder: logged_contributors([folder])):
         for folder in folders if set(wanted) - names.keys() else ():
