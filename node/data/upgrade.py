@@ -129,7 +129,8 @@ def _pinned_again(
 
         def pin(config: DataConfig) -> DataConfig:
             survey = _survey_stored(stored, paths, config, tokenizer)
-            return pin_survey(config, complete_survey(survey, config, tokenizer, model.context))
+            complete_survey(survey, config, tokenizer, model.context)
+            return pin_survey(survey, config)
 
         _, pinned = with_needed_template(unpinned, pin)
     # A manifest may be public, so it must not begin to quote the data.

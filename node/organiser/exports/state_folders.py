@@ -71,7 +71,7 @@ def known_audits(folders: Sequence[Path], phase: Phase) -> AuditBook:
 
 
 def known_names(folders: Sequence[Path], wanted: Collection[str]) -> dict[str, str]:
-    """Return the names that state folders remember. If a ``wanted`` peer has none, look where folders of 0.2.0 have them."""
+    """Return the names that state folders remember. If a ``wanted`` peer has none, look where 0.2.0 stored them."""
     names = read_names(folders)
     for read in (_leaderboard_names, lambda folder: logged_contributors([folder])):
         for folder in folders if set(wanted) - names.keys() else ():
