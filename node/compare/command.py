@@ -21,7 +21,7 @@ from atoll.node.organiser.drafts.unused_settings import unused_settings, warn
 from atoll.node.swarm.launch import text_of
 from atoll.node.swarm.processes import Family, Interrupts
 from atoll.protocol.base.errors import ConfigError, StateLocked, UsageError
-from atoll.protocol.base.file_lock import FileLock, LockHeld
+from atoll.protocol.base.file_lock import LockHeld, take_lock
 from atoll.protocol.base.filesystem import set_aside
 from atoll.protocol.base.host_limits import cores
 from atoll.protocol.base.units import several
@@ -216,13 +216,15 @@ def _alone(folder: Path) -> Iterator[None]:
     """Lock the output folder, because two commands in it would run everything twice."""
     try:
         with writing(folder):
-            lock = FileLock(folder / "lock")
+            lock = take_lock(folder / "lock")
     except LockHeld as held:
         raise StateLocked(
             f"another `atoll compare` is using {folder}; wait for it, or choose another --out{held.advice}"
         ) from None
-    with contextlib.closing(lock):
+    try:
         yield
+    finally:
+        lock.release()
 
 
 def read(options: CompareOptions) -> Study:

@@ -1,27 +1,27 @@
-"""Exclusive locks between processes, with a fallback for drives that do not support ``flock``."""
+"""Tells who holds a lock, and falls back to a claim file on drives that do not support ``flock``.
+
+``filelock`` does the locking. It is imported inside the functions, because ``atoll --help`` imports this module.
+"""
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import fcntl
 import os
 import re
-import secrets
-import socket
-import time
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from .digest import blake3_digest
 from .filesystem import UNSUPPORTED
+
+if TYPE_CHECKING:
+    import filelock
 
 NO_FLOCK = UNSUPPORTED | {errno.ENOLCK}
 """The error numbers with which a file system rejects ``flock`` altogether."""
 LOCKS = Path("/proc/locks")
 LOOK_WITHIN = 1.0
 """Seconds within which :func:`is_locked` releases a lock that it has only tried."""
-_HELD = (errno.EWOULDBLOCK, errno.EACCES)
-_CLAIM = re.compile(r"\.claim\.([\w-]*)\.([0-9a-f]{16})\.([1-9]\d{0,8})\.(\d+)\.[0-9a-f]{8}", re.ASCII)
 
 
 class LockHeld(Exception):
@@ -29,7 +29,7 @@ class LockHeld(Exception):
 
     Args:
         holder: A description of that process, or empty if it is unknown.
-        claim: Its claim file, if this process cannot tell whether the holder is still running.
+        claim: Its claim file, on a drive without ``flock``.
     """
 
     def __init__(self, holder: str, claim: Path | None = None) -> None:
@@ -45,79 +45,67 @@ class LockHeld(Exception):
         return f". This drive has no file locks, so if that process is no longer running, delete {self.claim}"
 
 
-class FileLock:
-    """Takes an exclusive lock on the file ``path`` without waiting, and holds it until :meth:`close`.
+def take_lock(path: Path) -> filelock.BaseFileLock:
+    """Lock the file ``path`` without waiting for its holder, and write this process's id into it.
 
-    The lock is an ``flock``, which the kernel releases when the process dies, or a :class:`Claim` on drives without it.
+    The lock lasts until it is released or garbage collected, or the process dies. Children do not inherit it.
 
     Raises:
         LockHeld: Another process, or another lock in this process, holds it.
         OSError: The file cannot be written.
     """
+    import filelock
 
-    def __init__(self, path: Path) -> None:
-        with contextlib.ExitStack() as stack:
-            descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-            stack.callback(os.close, descriptor)
-            try:
-                _take(descriptor)
-            except OSError as error:
-                if error.errno in _HELD:
-                    pid = os.pread(descriptor, 64, 0).decode("ascii", "replace").strip()
-                    raise LockHeld(f"process {pid}" if pid else "") from None
-                if error.errno not in NO_FLOCK:
-                    raise
-                stack.callback(Claim(path).close)
-            if re.fullmatch(rb"[\d\0]*\n?", os.pread(descriptor, 64, 0)):  # Any other content is a user's.
-                os.ftruncate(descriptor, 0)
-                os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
-            self._held = stack.pop_all()
-
-    def close(self) -> None:
-        """Release the lock. Calling this again has no effect."""
-        self._held.close()
+    # filelock's own `mode` fails on drives without chmod.
+    with open(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "r+b") as file:
+        lock = filelock.FileLock(path, thread_local=False, fallback_to_soft=False, on_acquired=_write_pid)
+        try:
+            lock.acquire(LOOK_WITHIN, cancel_check=lambda: is_locked(path))
+        except filelock.Timeout:
+            pid = file.read(64).decode("ascii", "replace").strip()
+            raise LockHeld(f"process {pid}" if pid else "") from None
+        except OSError as error:
+            if error.errno not in NO_FLOCK:
+                raise
+            claim = take_claim(path)
+            _write_pid(file.fileno())
+            return claim
+    return lock
 
 
-class Claim:
-    """A lock on ``path`` that only needs to create, list and delete files.
+def take_claim(path: Path, timeout: float = 0.0) -> filelock.BaseFileLock:
+    """Lock ``path`` by creating the file ``NAME.claim`` beside it, within ``timeout`` seconds.
 
-    A process creates an empty file next to ``path`` whose name identifies the process, and then looks for the files of
-    others. Of two contenders at least one sees the other, so both may fail but never both succeed. A claim is removed
-    only if its process is known to be dead. One from another machine, container or boot is always respected.
+    The claim of a dead process is removed. One from another machine or container is always respected.
 
     Raises:
         LockHeld: There is another claim.
         OSError: The folder cannot be written.
     """
+    import filelock
 
-    def __init__(self, path: Path) -> None:
-        host, pid = re.sub(r"[^A-Za-z0-9-]", "_", socket.gethostname())[:64], os.getpid()
-        table = _process_table()
-        self._file = path.with_name(f"{path.name}.claim.{host}.{table}.{pid}.{_start_time(pid)}.{secrets.token_hex(4)}")
-        os.close(os.open(self._file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
-        try:
-            for other in path.parent.iterdir():
-                found = _CLAIM.fullmatch(other.name, len(path.name)) if other.name.startswith(path.name) else None
-                if found is None or other == self._file:
-                    continue
-                if found[2] != table:
-                    raise LockHeld(f"process {found[3]} on {found[1]}", other)
-                if _is_running(int(found[3]), found[4]):
-                    # Without a start time, that may be another process with the same id.
-                    raise LockHeld(f"process {found[3]}", other if found[4] == "0" else None)
-                other.unlink(missing_ok=True)
-        except BaseException:
-            self.close()
-            raise
+    # A state folder of 0.11.0 or earlier has its claims as NAME.claim.HOST.TABLE.PID.START.RANDOM.
+    for stored in path.parent.glob(f"{path.name}.claim.*.{'[0-9a-f]' * 16}.*.*.*"):
+        host, _, pid = stored.name.split(".")[-5:-2]
+        raise LockHeld(f"process {pid} on {host}", stored)
+    file = path.with_name(f"{path.name}.claim")
+    claim = filelock.SoftFileLock(file, thread_local=False)
+    try:
+        # The first attempt may only remove a stale claim.
+        claim.acquire(max(timeout, 0.2))
+    except filelock.Timeout:
+        raise LockHeld(f"process {claim.pid}" if claim.pid else "", file) from None
+    return claim
 
-    def close(self) -> None:
-        """Release the claim."""
-        with contextlib.suppress(OSError):
-            self._file.unlink()
+
+def _write_pid(descriptor: int) -> None:
+    if re.fullmatch(rb"[\d\0]*\n?", os.pread(descriptor, 64, 0)):  # Any other content is a user's.
+        os.ftruncate(descriptor, 0)
+        os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
 
 
 def is_locked(path: Path) -> bool:
-    """Return whether a process holds a lock file."""
+    """Return whether a process holds a lock file. Unlike an attempt to take it, this needs no right to write."""
     try:
         pid = int(path.read_bytes()[:20])
         inode = path.stat().st_ino
@@ -125,60 +113,15 @@ def is_locked(path: Path) -> bool:
             return any("FLOCK" in line and f":{inode} " in line for line in LOCKS.read_text().splitlines())
         with path.open("rb") as file:
             try:
-                return not _is_shareable(file.fileno())
-            except OSError:  # The drive has no locks.
-                return pid > 0 and _is_running(pid, "0")
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)  # Closing the file releases it.
+            except OSError as error:
+                return _is_running(pid) if error.errno in NO_FLOCK else True
     except (OSError, ValueError, OverflowError):
-        return False
-
-
-def _is_shareable(descriptor: int) -> bool:
-    """Return whether nobody holds a file exclusively. Those who only look take a shared lock for a moment."""
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except OSError as error:
-        if error.errno in _HELD:
-            return False
-        raise
-    fcntl.flock(descriptor, fcntl.LOCK_UN)
-    return True
-
-
-def _take(descriptor: int) -> None:
-    """Lock a file exclusively, and wait only for those who look at it. Raises :class:`OSError`."""
-    deadline = time.monotonic() + LOOK_WITHIN
-    while True:
-        try:
-            return fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            if time.monotonic() > deadline or not _is_shareable(descriptor):
-                raise
-        time.sleep(LOOK_WITHIN / 100)
-
-
-def _process_table() -> str:
-    """Return an id that two processes share only if a process id means the same to both."""
-    try:
-        where = Path("/proc/sys/kernel/random/boot_id").read_bytes() + os.readlink(b"/proc/self/ns/pid")
-    except OSError:
-        where = os.fsencode(socket.gethostname())
-    return blake3_digest(where).hex()[:16]
-
-
-def _start_time(pid: int) -> str:
-    """Return when a process started, in clock ticks since boot, or "0" if the system does not say."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19].decode()
-    except (OSError, IndexError):
-        return "0"
-
-
-def _is_running(pid: int, started: str) -> bool:
-    """Return whether the process still exists. The start time exposes a process id that has been reused."""
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return False
-    except PermissionError:
         pass
-    return started == "0" or _start_time(pid) in (started, "0")
+    return False
+
+
+def _is_running(pid: int) -> bool:
+    import psutil
+
+    return pid > 0 and bool(psutil.pid_exists(pid))

@@ -26,7 +26,7 @@ import msgspec
 
 from .disk import replace_file
 from .errors import PeerUnreachable, StateError
-from .file_lock import FileLock, LockHeld
+from .file_lock import LockHeld, take_lock
 from .state_folder import state_home
 
 VARIABLES = ("http_proxy", "https_proxy", "all_proxy")
@@ -128,7 +128,7 @@ class ProxyLogin:
         """Try the account's first ``choices`` locks, and return whether the attempt may begin."""
         for number in range(choices):
             try:
-                turn.callback(FileLock(self._file().with_suffix(f".{number}.lock")).close)
+                turn.callback(take_lock(self._file().with_suffix(f".{number}.lock")).release)
             except LockHeld:
                 continue
             except OSError:  # A disk that cannot be written must not cut the machine off.

@@ -18,7 +18,7 @@ from pathlib import Path
 from types import TracebackType
 
 from .errors import AtollError, ResourceError, StateError, StateLocked
-from .file_lock import FileLock, LockHeld
+from .file_lock import LockHeld, take_lock
 from .filesystem import UNSUPPORTED, sync_file
 from .private_files import is_general_folder, make_private_folder, private_opener, restrict
 
@@ -68,7 +68,7 @@ REPLACED = (
 """What peers replace or delete by name alone. A folder that has any of it cannot become a state folder."""
 # fmt: off
 OWN_NAMES = (
-    *IRREPLACEABLE, *REPLACED, LOCK_FILE, "lock.claim.*", ".*.tmp", "crash-*.txt", "output.log", "peers", "pages",
+    *IRREPLACEABLE, *REPLACED, LOCK_FILE, "lock.claim*", ".*.tmp", "crash-*.txt", "output.log", "peers", "pages",
     "paused", "trained-on-gpu", "events.previous.jsonl", "names.old", "history.sqlite-*", "kernels", "checkpoints",
     "contributions", "downloads", "files", "anchor", "anchor.delegated", "address", "delegation", "stage-[0-9]*",
     "phase-[0-9]*", "node-[0-9]*", OBSERVER_FOLDER, "prompts.json", "answers.json", "epoch.json", "host.json",
@@ -223,7 +223,7 @@ class StateFolder:
         try:
             make_private_folder(path)
             _check_no_user_files(path)
-            self._lock = FileLock(path / LOCK_FILE)
+            self._lock = take_lock(path / LOCK_FILE)
         except LockHeld as held:
             who = f" ({held.holder})" if held.holder else ""
             raise StateLocked(
@@ -264,8 +264,8 @@ class StateFolder:
         for path in lost:
             make_private_folder(self.path if path == lock else path)
         if lock in lost:
-            self._lock.close()
-            self._lock = FileLock(lock)
+            self._lock.release()
+            self._lock = take_lock(lock)
         for path, (_, content) in self._copies.items():
             if not os.path.lexists(path):
                 _write_new(path, content)
@@ -321,7 +321,7 @@ class StateFolder:
     def close(self) -> None:
         """Release the lock. Calling this again has no effect."""
         _locked.discard(self)
-        self._lock.close()
+        self._lock.release()
 
     def __enter__(self) -> StateFolder:
         return self

@@ -12,7 +12,6 @@ import logging
 import os
 import re
 import secrets
-import time
 from abc import ABC, abstractmethod
 from functools import lru_cache
 from pathlib import Path
@@ -24,7 +23,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from atoll.protocol.base.errors import AtollError, ResourceError, StateError, why_unreadable
 from atoll.protocol.base.event_log import EVENT_FILE
-from atoll.protocol.base.file_lock import Claim, LockHeld
+from atoll.protocol.base.file_lock import LockHeld, take_claim
 from atoll.protocol.base.filesystem import sync_file, sync_folder
 
 from .transport import PeerId
@@ -319,18 +318,16 @@ def _create(path: Path, data: bytes) -> None:
 
 def _rename_if_absent(source: Path, target: Path) -> None:
     """Rename ``source`` to ``target`` unless that exists, taking turns with other processes that do the same."""
-    deadline = time.monotonic() + _CREATE_TIMEOUT
-    while not os.path.lexists(target):
-        try:
-            with contextlib.closing(Claim(target)):
-                if not os.path.lexists(target):
-                    os.replace(source, target)
-        except LockHeld as held:
-            if time.monotonic() > deadline:
-                raise StateError(
-                    f"{held.holder} is creating the identity file {target}; try again{held.advice}"
-                ) from None
-            time.sleep(secrets.randbelow(50) / 1000)
+    try:
+        claim = take_claim(target, _CREATE_TIMEOUT)
+    except LockHeld as held:
+        holder = held.holder or "another process"
+        raise StateError(f"{holder} is creating the identity file {target}; try again{held.advice}") from None
+    try:
+        if not os.path.lexists(target):
+            os.replace(source, target)
+    finally:
+        claim.release()
 
 
 def _storage_error(what: str, error: OSError) -> AtollError:

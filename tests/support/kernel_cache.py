@@ -1,10 +1,11 @@
 """One cache of numba's kernels for all test processes. Compiling them takes about 20 seconds."""
 
-import fcntl
 import os
 import subprocess
 import sys
 from pathlib import Path
+
+import filelock
 
 STATE_HOME = Path(__file__).resolve().parents[2] / ".pytest_cache" / "atoll-state"
 
@@ -23,7 +24,5 @@ def share() -> None:
 def fill() -> None:
     """Compile the kernels unless they are in the cache. If another run of the tests is compiling them, wait for it."""
     code = "from atoll.node.runtime.checks.preflight import prepare; prepare()"
-    STATE_HOME.mkdir(parents=True, exist_ok=True)
-    with (STATE_HOME / "kernels.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+    with filelock.FileLock(STATE_HOME / "kernels.lock"):
         subprocess.run([sys.executable, "-c", code], check=True, timeout=600)

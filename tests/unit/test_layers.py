@@ -122,7 +122,7 @@ def test_a_package_imports_no_library_for_another_job(package, libraries):
 # number of threads.
 MACHINE_ACCESS = {
     "time": (
-        "libp2p/", "base/disk", "base/event_log", "wire/identity", "base/file_lock", "monitoring/board",
+        "libp2p/", "base/disk", "base/event_log", "monitoring/board",
         "monitoring/loggers", "monitoring/web", "monitoring/alerts/receivers", "base/proxy_login",
     ),
     "datetime": (
@@ -131,7 +131,7 @@ MACHINE_ACCESS = {
     ),
     "random": ("libp2p/", "sim/", "wire/transport"),
     "secrets": (
-        "libp2p/", "base/file_lock", "wire/identity", "wire/ticket", "wire/private_link", "monitoring/proxy_gate",
+        "libp2p/", "wire/identity", "wire/ticket", "wire/private_link", "monitoring/proxy_gate",
     ),
     "uuid": (),
     "threading": (

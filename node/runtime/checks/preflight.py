@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from atoll.protocol.base.errors import StateError
-from atoll.protocol.base.file_lock import FileLock, LockHeld
+from atoll.protocol.base.file_lock import LockHeld, take_lock
 from atoll.protocol.base.state_folder import state_home
 
 if TYPE_CHECKING:
@@ -90,7 +90,7 @@ def _only_compiler(cache: Path | None) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         while cache is not None and time.monotonic() < deadline:
             try:
-                stack.callback(FileLock(cache / "lock").close)
+                stack.callback(take_lock(cache / "lock").release)
                 break
             except LockHeld:
                 time.sleep(0.2)

@@ -15,6 +15,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import filelock
 import msgspec
 
 from atoll.protocol.base.digest import blake3_digest
@@ -45,7 +46,7 @@ class CodeCache:
         with contextlib.suppress(OSError):
             fcntl.flock(self._in_use, fcntl.LOCK_EX | fcntl.LOCK_NB)
             self._repair()
-        with contextlib.suppress(OSError):  # Some drives have no locks.
+        with contextlib.suppress(OSError):  # Some drives have no locks. filelock has no shared flock.
             fcntl.flock(self._in_use, fcntl.LOCK_SH)
 
     def close(self) -> None:
@@ -54,8 +55,7 @@ class CodeCache:
 
     def record(self) -> None:
         """Store the hashes of the new files. If that fails, the next start compiles them again."""
-        with contextlib.suppress(OSError), (self._folder / "hashes.lock").open("ab") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+        with contextlib.suppress(OSError), filelock.FileLock(self._folder / "hashes.lock", fallback_to_soft=False):
             hashes = self._recorded()
             for name, file in self._files():
                 with contextlib.suppress(FileNotFoundError):  # Another process has renamed its temporary file.

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import json
 import logging
 import os
@@ -28,6 +27,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, cast
+
+import filelock
 
 from atoll.protocol.base.disk import temporary_home
 from atoll.protocol.base.errors import AddressError, PeerUnreachable, ResourceError, StreamClosed, TransportError
@@ -195,7 +196,7 @@ class PrivateFolder:
                 raise OSError("the path is too long for Unix sockets")
             self._lock = os.open(self.path / "new", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
             with contextlib.suppress(OSError):  # Without flock, sweep() fails too and leaves the folder alone.
-                fcntl.flock(self._lock, fcntl.LOCK_EX)
+                filelock.lock_descriptor(self._lock)
             os.rename(self.path / "new", self.path / "lock")
             with socket.socket(socket.AF_UNIX) as probe:  # some network and shared drives cannot hold sockets
                 probe.bind(longest)
@@ -248,15 +249,15 @@ def sweep(parent: Path) -> list[Path]:
                     continue
                 lock = -1
             try:
-                if lock >= 0:
-                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                if lock >= 0 and not filelock.lock_descriptor(lock, blocking=False):
+                    continue
                 shutil.rmtree(folder, ignore_errors=True)
                 removed.append(folder)
             finally:
                 if lock >= 0:
                     os.close(lock)
         except OSError:
-            continue  # in use, or not ours
+            continue  # not ours
     return removed
 
 

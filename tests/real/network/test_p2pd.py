@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import fcntl
 import gc
 import os
 import socket
@@ -298,7 +299,7 @@ def test_a_daemon_relays_for_strangers_only_when_asked_to(tmp_path: Path, option
 
 @pytest.mark.parametrize("lacks", ["locks", "sockets"])
 def test_sockets_avoid_a_drive_that_cannot_hold_them(monkeypatch: pytest.MonkeyPatch, lacks) -> None:
-    owner, name = (p2pd.fcntl, "flock") if lacks == "locks" else (socket.socket, "bind")
+    owner, name = (fcntl, "flock") if lacks == "locks" else (socket.socket, "bind")
     original = getattr(owner, name)
     with tempfile.TemporaryDirectory(dir="/tmp") as drive:
 

@@ -8,7 +8,7 @@ import numba
 import pytest
 
 from atoll.node.runtime.checks import preflight
-from atoll.protocol.base.file_lock import FileLock
+from atoll.protocol.base.file_lock import take_lock
 from atoll.protocol.codecs import CODECS, averages_codec, kernels, kernels_of
 
 
@@ -92,7 +92,7 @@ def test_every_kernel_belongs_to_some_run():
 
 
 def test_a_node_waits_for_another_that_is_compiling_but_not_for_ever(compiled, monkeypatch):
-    lock = FileLock(preflight._cache() / "lock")
+    lock = take_lock(preflight._cache() / "lock")
     waiting = threading.Thread(target=preflight.prepare, kwargs={"manifest": run()})
     waiting.start()
     time.sleep(0.5)
@@ -100,7 +100,7 @@ def test_a_node_waits_for_another_that_is_compiling_but_not_for_ever(compiled, m
     monkeypatch.setattr(preflight, "LONGEST_WAIT", 0.0)
     preflight.prepare(manifest=run(codec="int2"))
     assert len(compiled) == 1
-    lock.close()
+    lock.release()
     waiting.join()
     assert len(compiled) == 2
 

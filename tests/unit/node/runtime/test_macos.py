@@ -13,7 +13,7 @@ import pytest
 
 from atoll.node.runtime.duties import stay_awake
 from atoll.node.runtime.own_pc import sleep_lock
-from atoll.protocol.base.file_lock import Claim, FileLock, LockHeld, is_locked
+from atoll.protocol.base.file_lock import LockHeld, is_locked, take_claim, take_lock
 from atoll.protocol.base.host_limits import available_memory
 from atoll.protocol.libp2p.peers import packet_size
 from tests.real.harness import until
@@ -32,9 +32,9 @@ def test_memory_in_use_is_not_available(monkeypatch):
 
 def test_a_lock_file_that_names_a_running_process_counts_only_while_it_is_held(tmp_path):
     file = tmp_path / "lock"
-    lock = FileLock(file)
+    lock = take_lock(file)
     assert is_locked(file)
-    lock.close()
+    lock.release()
     assert int(file.read_text()) == os.getpid()
     assert not is_locked(file)
 
@@ -45,16 +45,17 @@ def test_looking_at_a_lock_does_not_keep_a_node_from_starting(tmp_path):
         fcntl.flock(looking, fcntl.LOCK_SH)
         timer = threading.Timer(0.05, fcntl.flock, (looking, fcntl.LOCK_UN))
         timer.start()
-        FileLock(file).close()
+        take_lock(file).release()
         timer.join()
 
 
 def test_a_claim_whose_process_may_be_another_one_is_named(tmp_path):
-    Claim(tmp_path / "lock")
+    first = take_claim(tmp_path / "lock")
     (claim,) = tmp_path.iterdir()
     with pytest.raises(LockHeld) as held:
-        Claim(tmp_path / "lock")
+        take_claim(tmp_path / "lock")
     assert f"delete {claim}" in held.value.advice
+    first.release()
 
 
 def test_a_server_keeps_a_mac_awake_while_it_runs(tmp_path, monkeypatch):

@@ -19,7 +19,7 @@ from atoll.node.organiser.exports.earlier_export import clear_for_export, file_h
 from atoll.node.runtime.contribution_log import Contributions
 from atoll.node.runtime.session import keep_manifest
 from atoll.protocol.base.errors import StateError
-from atoll.protocol.base.file_lock import FileLock
+from atoll.protocol.base.file_lock import take_lock
 from atoll.protocol.base.state_folder import StateFolder
 from atoll.protocol.libp2p.daemon.p2pd import sweep
 from atoll.protocol.rules.manifest import Manifest
@@ -150,7 +150,7 @@ def test_a_comparison_refuses_the_results_of_another_program(tmp_path):
 
 def test_a_comparison_replaces_only_its_own_reports_and_lock(tmp_path):
     put(tmp_path, {"compare.md": "mine", "lock": "mine"})
-    FileLock(tmp_path / "lock").close()
+    take_lock(tmp_path / "lock").release()
     _free_report_names(Results(tmp_path))
     assert contents(tmp_path) == {"compare.md.kept-1": "mine", "lock": "mine"}
     put(tmp_path, {"compare.md": "report", "results.jsonl": '{"key": "a"}\n'})

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from atoll.protocol.base import file_lock
 from atoll.protocol.base.disk import FolderDisk, replace_file
 from atoll.protocol.base.errors import AtollError, ResourceError, StateLocked
 from atoll.protocol.base.state_folder import StateFolder, default_state
@@ -85,20 +84,16 @@ def test_without_flock_a_folder_is_locked_until_its_holder_is_killed(tmp_path, m
     assert os.listdir(tmp_path) == ["lock"]
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
-def test_a_claim_whose_process_id_was_reused_is_removed(tmp_path, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr(file_lock, "_start_time", lambda pid: "1")
-        file_lock.Claim(tmp_path / "lock")
-    file_lock.Claim(tmp_path / "lock").close()
-    assert not os.listdir(tmp_path)
-
-
-def test_a_claim_from_another_machine_is_respected_and_named(tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [("lock.claim", "999999\ngpu-7\n"), (f"lock.claim.gpu-7.{'0' * 16}.999999.5.{'0' * 8}", "")],
+    ids=["today's", "that of 0.11.0"],
+)
+def test_a_claim_from_another_machine_is_respected_and_named(tmp_path, monkeypatch, name, content):
     monkeypatch.setattr(fcntl, "flock", failing(errno.ENOSYS))
-    claim = tmp_path / f"lock.claim.gpu-7.{'0' * 16}.999999999.5.{'0' * 8}"
-    claim.touch()
-    with pytest.raises(StateLocked, match=f"on gpu-7.*no file locks.*delete {claim}"):
+    claim = tmp_path / name
+    claim.write_text(content)
+    with pytest.raises(StateLocked, match=f"process 999999.*no file locks.*delete {claim}"):
         StateFolder(tmp_path)
     claim.unlink()
     StateFolder(tmp_path).close()
