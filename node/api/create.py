@@ -26,15 +26,13 @@ from atoll.node.organiser.drafts.given import check_rules, spelled
 from atoll.node.organiser.drafts.manifest_defaults import complete
 from atoll.node.organiser.drafts.manifest_verify import verify
 from atoll.node.organiser.drafts.run_settings import RunSettings
-from atoll.node.organiser.drafts.settings import as_tables, as_values
+from atoll.node.organiser.drafts.settings import as_tables, as_values, refuse_removed
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import ManifestError, NonFinite, StateError, UsageError
 from atoll.protocol.codecs import DENSITIES, CodecName, has_density
-from atoll.protocol.codecs.sparse import NEW_DENSITY
 from atoll.protocol.diloco.robust import FEWEST
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.tables.values import Scalar
-from atoll.protocol.rules.versions import COUNTING_PROTOCOL, lowest_version
 from atoll.protocol.sync.files import files_beside
 from atoll.protocol.wire.identity import load_or_create_identity
 
@@ -106,7 +104,7 @@ def create_run(
         settings: Further manifest fields by table, such as ``{"outer": {"lr": 0.5}}``; see docs/reference/manifest.md.
             The tables are ``round``, ``outer``, ``codec``, ``state`` and ``access``, and a sample counts as one token.
             These fields take precedence over the arguments above. Their defaults are those of a hosted run
-            (docs/reference/planner.md), unless you turn off ``access.steerable`` to admit older nodes.
+            (docs/reference/planner.md).
         share_frozen: Whether the run also distributes frozen parameters and other tensors that are not averaged. Turn
             it off if every peer loads them by itself, as with a pretrained base model. The run then keeps
             a fingerprint of the frozen parameters, and refuses a peer that has others.
@@ -136,6 +134,7 @@ def create_run(
         "budget": {"rounds": rounds},
         "access": {"admit": admit},
     }
+    refuse_removed(as_values(settings or {}))
     for table, values in (settings or {}).items():
         if table == "stages":
             raise UsageError("a model of your own cannot be cut into stages, because atoll does not have its code")
@@ -148,7 +147,6 @@ def create_run(
         peers = nodes
     has_link = asks_for_link(raw)
     given = _run_settings(with_tickets(raw), peers, quorum, is_batch_known=batch_size is not None)
-    is_steerable = True  # TEMPORARY
     codec_name = given.values.get("codec.name")
 
     marks = _find_marks(tensors, {"trained": trained, "averaged": averaged, "local": local})
@@ -164,11 +162,7 @@ def create_run(
             marked=tuple(name for name in inventory.marked if name in masks or name not in inventory.frozen),
             fingerprints=fingerprints(tensors, inventory.frozen),
         )
-    if inventory.needs_protocol_4:
-        given = given.with_defaults({"protocol": 4})
-    # A run that is not steerable stays open to older nodes, unless a codec could erase its buffers.
-    can_lose_buffers = bool(inventory.buffers) and codec_name != "float32"
-    if "state.exact" not in given.values and (is_steerable or can_lose_buffers):
+    if "state.exact" not in given.values:
         inventory, exact = inventory.with_small_last()
         given = given.with_defaults({"state.exact": exact})
     initial = {name: tensors.read_real(name).float() for name in inventory.averaged}
@@ -185,9 +179,7 @@ def create_run(
 
     def write() -> str:
         model_table.update(_store(inventory, initial, frozen))
-        # A run that is not steerable stays open to version 0.2.0, unless it asks for something new.
-        is_new = is_steerable or inventory.needs_protocol_4 or tokenizer is not None
-        if is_new and (digest := pin_settings(tensors.module, tokenizer)):
+        if digest := pin_settings(tensors.module, tokenizer):
             model_table["pretrained_hash"] = digest
         manifest = _planned(given, model_table, is_batch_known=batch_size is not None)
         return _sign(manifest, path, Path(key).expanduser(), overwrite, has_link=has_link)
@@ -205,7 +197,7 @@ def _do_buffers_hide_free_riders(manifest: Manifest) -> bool:
     """
     layout = manifest.layout
     peers = manifest.round.nodes
-    if not manifest.round.check or peers < FEWEST or layout.count < peers:
+    if not manifest.round.robust or peers < FEWEST or layout.count < peers:
         return False
     judged_chunks = sum(not layout.holds_buffers(index) for index in range(layout.count))
     judges = round(peers * judged_chunks / layout.count) - 1
@@ -215,10 +207,7 @@ def _do_buffers_hide_free_riders(manifest: Manifest) -> bool:
 def _run_settings(
     raw: Mapping[str, Any], peers: int | None, quorum: int | None, *, is_batch_known: bool
 ) -> RunSettings:
-    """Return the tables that the caller has set as checked values by key, with a hosted run's rules.
-
-    A run that is not steerable stays open to older nodes, and gets only the robust merging that ``peers`` asks for.
-    """
+    """Return the tables that the caller has set as checked values by key, with a hosted run's rules."""
     if peers is not None and (not isinstance(peers, int) or peers < 1):
         raise UsageError(f"peers must be a whole number of at least 1, found {peers!r}")
     if quorum is not None:
@@ -227,15 +216,9 @@ def _run_settings(
     check_rules(tables)
     # Without a divided batch, robust merging would cost fast honest peers most of their weight.
     given = RunSettings(as_values(tables)).with_defaults({"round.robust": peers is not None})
-    is_steerable = True  # TEMPORARY
-    if is_steerable:
-        given = given.with_features()
+    given = given.with_features()
     if peers is not None:
-        given = given.with_group(peers, may_divide=is_steerable)
-    if is_steerable:
-        given = given.with_defaults({"protocol": max(COUNTING_PROTOCOL, lowest_version(as_tables(given.values)))})
-    if has_density(given.values.get("codec.name")):
-        given = given.with_defaults({"codec.density": NEW_DENSITY})
+        given = given.with_group(peers)
     if not is_batch_known and "round.inner_steps" in given.values:
         room = 4 * given.values["round.inner_steps"] * LARGEST_BATCH
         given = given.with_defaults({"round.weight_cap": room, "round.max_lease": room})
@@ -245,11 +228,7 @@ def _run_settings(
 def _planned(given: RunSettings, model: Mapping[str, Scalar], *, is_batch_known: bool) -> Manifest:
     """Return the checked manifest of a ``[model]`` table, which has a hosted run's rules where they fit."""
     full = complete(as_tables(given.without_merge_rule().values) | {"model": model})
-    # The model's marks may have set a version, and the rules may need a higher one.
-    full["protocol"] = max(full["protocol"], lowest_version(full))
-    manifest = Manifest.from_dict(full)
-    if manifest.is_steerable:
-        manifest = _counting_samples(manifest, given, is_batch_known=is_batch_known)
+    manifest = _counting_samples(Manifest.from_dict(full), given, is_batch_known=is_batch_known)
     manifest = given.with_merge_rule(manifest)
     verify(manifest)
     return manifest
@@ -265,8 +244,7 @@ def _counting_samples(manifest: Manifest, given: RunSettings, *, is_batch_known:
         if is_batch_known and manifest.batch and "round.by" not in given.values:
             grace = given.values.get("round.grace", 0.0)
             planned = manifest.replace(round={"by": "tokens", "every": int(manifest.round_tokens), "grace": grace})
-        # The protocol of these settings is the least that they need, and no limit.
-        planned = given.without("protocol").counting_tokens(planned)
+        planned = given.counting_tokens(planned)
         verify(planned, digest=False)
         return planned
     return manifest

@@ -9,18 +9,16 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from atoll.node.monitor.command_warnings import print_warning
-from atoll.node.organiser.drafts.summaries import data_use
+from atoll.node.organiser.drafts.summaries import data_line, data_use
 from atoll.protocol.base.errors import DataError, ManifestError, SignatureError
 from atoll.protocol.base.printable import printable
 
-from . import manifest_new
 from .data import reporting
 from .manifest_new import new
 from .manifest_output import describe, print_notes, shell_word
 from .options.arguments import print_json
 
 if TYPE_CHECKING:
-    from atoll.node.organiser.drafts.given import Tables
     from atoll.protocol.rules.manifest import Manifest
 
 manifest_app = typer.Typer(
@@ -34,11 +32,6 @@ FileArgument = Annotated[Path, typer.Argument(metavar="FILE", help="The manifest
 
 
 manifest_app.command()(new)
-
-
-def __getattr__(name: str) -> Any:
-    """Return the released names that have moved to :mod:`.manifest_new`, such as ``Codec``."""
-    return getattr(manifest_new, name)
 
 
 @manifest_app.command()
@@ -55,8 +48,8 @@ def show(
     from atoll.node.organiser.drafts.manifest_preview import missing_inputs, preview
     from atoll.protocol.rules.manifest_file import AUTO
 
+    raw, outdated = _open(file)
     with naming(file):
-        raw = _read(file)
         values = preview(raw)
     if json and values is not None:
         if missing := missing_inputs(raw):
@@ -65,7 +58,7 @@ def show(
         else:
             values = None
     if values is None:
-        manifest = _load(file)
+        manifest = outdated or _load(file)
         values, run_id, signature = manifest.model_dump(), manifest.run_id.hex(), _signature(manifest)
     else:
         run_id, signature = AUTO, "missing"
@@ -120,17 +113,21 @@ def sign(
 def check(file: FileArgument) -> int:
     """Check that a manifest is ready to run, and summarise its model and data.
 
-    The exit code is 3 if the manifest has a problem or is not signed. Settings that have no effect, more than four
-    epochs, and data that an older manifest trains wrongly produce a warning.
+    The exit code is 3 if the manifest has a problem or is not signed. Settings that have no effect, and more
+    than four epochs, produce a warning.
     """
     from atoll.node.models.files import looking_in
-    from atoll.node.organiser.drafts.lost_files import lost_file_notes
+    from atoll.node.organiser.drafts.given import Tables
     from atoll.node.organiser.drafts.manifest_verify import data_here, verify
     from atoll.node.organiser.drafts.signing import has_digest
     from atoll.node.organiser.drafts.unused_settings import unused_settings, warn
     from atoll.protocol.sync.files import files_beside
 
-    raw = _read(file)
+    raw, outdated = _open(file)
+    if outdated is not None:  # Its data was read by rules that are gone, and the upgrade checks it.
+        typer.echo(f"ok: run id {outdated.run_id.hex()}, signed by {outdated.owner}")
+        typer.echo(data_line(Tables.of(outdated.model_dump())))
+        return 0
     digest = has_digest(raw) or bool(raw.get("signature"))
     manifest = _load(file, digest=digest)
     problems = []
@@ -154,14 +151,29 @@ def check(file: FileArgument) -> int:
     typer.echo(f"ok: run id {manifest.run_id.hex()}, signed by {manifest.owner}")
     describe(manifest, tables)
     print_notes(data_use(manifest, file))
-    if missing is None:
-        print_notes(lost_file_notes(tables, file))
     if tables.data.source not in ("hub", "private"):
         typer.echo(f"data here: {'the same' if missing is None else missing}")
     return 0
 
 
 # ---------------------------------------------------------------------------------------- helpers
+
+
+def _open(file: Path) -> tuple[dict[str, Any], Manifest | None]:
+    """Return a file's tables, and its manifest if that is signed and outdated. Warn if it has an earlier protocol."""
+    from atoll.node.organiser.drafts.manifest_draft import naming
+    from atoll.node.organiser.drafts.stored_drafts import as_current, signed_outdated, upgrade_note
+    from atoll.node.organiser.drafts.unused_settings import warn
+
+    raw = _read(file)
+    outdated = signed_outdated(file, raw)
+    if outdated is not None:
+        warn([upgrade_note(outdated)], file)
+        return raw, outdated
+    with naming(file):
+        draft = as_current(raw)
+    warn(draft.notes, file)
+    return draft.tables, None
 
 
 def _read(file: Path) -> dict[str, Any]:
@@ -197,10 +209,11 @@ def _check_completed(file: Path) -> None:
     from atoll.node.organiser.drafts.manifest_defaults import complete
     from atoll.node.organiser.drafts.manifest_draft import naming
     from atoll.node.organiser.drafts.manifest_verify import verify
+    from atoll.node.organiser.drafts.stored_drafts import as_current
     from atoll.protocol.rules.manifest import Manifest
 
     with naming(file), contextlib.suppress(DataError):  # the data need not be on this machine
-        full = complete(_read(file), digest=False)
+        full = complete(as_current(_read(file)).tables, digest=False)
         verify(Manifest.from_dict(full | {"owner": "", "signature": ""}), digest=False)
 
 

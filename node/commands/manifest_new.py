@@ -32,23 +32,11 @@ from .options.setting_options import (
     ForceOption,
     LrOption,
     SetOption,
-    choice_enums,
     setting,
 )
 from .options.stage_options import ActivationsOption, BottleneckOption, StagesOption
 
 SCALED = "follows the model, --tokens and --peers"
-__getattr__ = choice_enums(
-    __name__,
-    without=["list"],
-    Decay="inner.decay",
-    Optimizer="inner.optimizer",
-    By="round.by",
-    Average="round.average",
-    Weights="round.weights",
-    Admit="access.admit",
-    Codec="codec.name",
-)
 
 
 def new(
@@ -113,10 +101,6 @@ def new(
     decay: Annotated[str | None, setting("--decay", group=TRAINING, default="linear; cosine for the demo")] = None,
     robust: Annotated[bool | None, setting("--robust/--no-robust", group=ROUNDS)] = None,
     group_scaling: Annotated[bool | None, setting("--group-scaling/--no-group-scaling", group=ROUNDS)] = None,
-    protocol: Annotated[
-        int | None,
-        option("--protocol", "Use no feature beyond this version. Nodes of every release speak 1.", min=1),
-    ] = None,
     admit: AdmitOption = None,
     stages: StagesOption = None,
     activations: ActivationsOption = None,
@@ -184,7 +168,6 @@ def new(
         rank=rank,
         rounds=rounds,
         admit=admit,
-        protocol=protocol,
         lr=lr,
         settings=settings,
     )

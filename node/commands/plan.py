@@ -35,9 +35,7 @@ from .options.model_options import (
     TokenizerOption,
 )
 from .options.setting_flags import PlanFlags
-from .options.setting_options import AdmitOption, ForceOption, LrOption, SetOption, choice_enums, setting
-
-__getattr__ = choice_enums(__name__, without=["lowrank"], PlannedCodec="codec.name")
+from .options.setting_options import AdmitOption, ForceOption, LrOption, SetOption, setting
 
 LIVE_OPTIONS = ("address", "timeout", "keep", "key", "attendance")
 """The parameters that only the plan of a live run has."""

@@ -14,13 +14,12 @@ from atoll.protocol.audit.allowance import Allowance
 from atoll.protocol.audit.records import PASSES_FOR_TRUST
 from atoll.protocol.audit.spot_check import MAX_MEMBERS, rows_of_look
 from atoll.protocol.base.errors import UsageError
-from atoll.protocol.base.units import human_bytes
+from atoll.protocol.base.units import format_duration, human_bytes
 
 from .job import MFU
 from .machines import GPUS, Gpu
 from .network import bytes_per_parameter
 from .prediction import Prediction
-from .units import duration
 
 THREAD_SPEED = 7.5e10
 """The operations per second of one CPU thread in a spot check, as measured by ``python -m bench.probes time``."""
@@ -80,13 +79,13 @@ class AuditCost:
     """That to its third, with which a stranger earns its admission."""
 
     def describe(self, *, is_brief: bool, has_strangers: bool = False) -> str:
-        wait = f"a newcomer is checked in {duration(max(self.newcomer_seconds, 1))}"
+        wait = f"a newcomer is checked in {format_duration(max(self.newcomer_seconds, 1))}"
         if has_strangers:
-            wait = f"a newcomer is trusted in {duration(max(self.trusted_seconds, 1))}"
+            wait = f"a newcomer is trusted in {format_duration(max(self.trusted_seconds, 1))}"
         if is_brief:
             return f"with {human_bytes(self.ram)} of RAM; {wait}"
         rounds = "round" if round(self.every) <= 1 else f"{self.every:.0f} rounds"
-        compute = f"{duration(max(self.seconds, 1))} {'CPU' if self.device == 'cpu' else 'GPU'}"
+        compute = f"{format_duration(max(self.seconds, 1))} {'CPU' if self.device == 'cpu' else 'GPU'}"
         downloads = f"{human_bytes(self.updates)} updates, {human_bytes(self.data)} data"
         return f"every {rounds}: {compute}, {human_bytes(self.ram)} RAM, {downloads}; {wait}"
 
@@ -159,18 +158,15 @@ def plan_audits(found: Prediction, given: RunSettings, observer: Observer, is_wa
     cost = _cost(found, observer, is_on_server=True)
     if is_wanted:
         return AuditPlan("observer", cost, has_strangers=has_strangers)
-    is_steerable = given.values.get("access.steerable", True)
     if is_wanted is False or "audit.auditor" in given.values:
         reason = "you have turned them off"
     elif observer.is_in_trial and not has_strangers:
         reason = TRIAL
-    elif not is_steerable:  # The owner could neither replace the auditor nor pardon anybody.
-        reason = "the run cannot be steered"
     else:
         reason = observer.obstacle or _shortfall(_size(found), cost, observer)
     if not reason:
         return AuditPlan("observer", cost, has_strangers=has_strangers)
-    return AuditPlan(reason=reason, is_possible=is_steerable, has_strangers=has_strangers)
+    return AuditPlan(reason=reason, has_strangers=has_strangers)
 
 
 def usual_audits(found: Prediction, given: RunSettings) -> AuditPlan | None:
@@ -181,16 +177,12 @@ def usual_audits(found: Prediction, given: RunSettings) -> AuditPlan | None:
 
 
 def _obstacle(found: Prediction, given: RunSettings) -> str:
-    """Return the ``audit_obstacle`` that the plan's manifest will have, or else a protocol limit that is too low."""
+    """Return the ``audit_obstacle`` that the plan's manifest will have, or an empty string."""
     if found.settings.stages > 1:
         return "stages"
     if given.data == ["private"]:
         return "private data"
-    if not given.allows("audit.auditor", "any"):
-        return f"protocol {given.limit.version}"
-    if not given.values.get("round.robust", True):
-        return "round.robust = false"
-    return "" if found.job.is_checked else "round.check = false"
+    return "" if given.values.get("round.robust", True) else "round.robust = false"
 
 
 def _shortfall(size: CheckSize, cost: AuditCost, observer: Observer) -> str:

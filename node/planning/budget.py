@@ -10,6 +10,7 @@ from typing import Any
 from atoll.node.data.schedule import MANY_EPOCHS
 from atoll.node.organiser.drafts import scaling
 from atoll.protocol.base.errors import UsageError
+from atoll.protocol.base.units import format_count, format_duration
 from atoll.protocol.rules.schedules import holds_peak
 
 from .corpus import data_for
@@ -19,7 +20,6 @@ from .job import Job
 from .prediction import Prediction, predict
 from .saving import Saver
 from .search import choose, least_tokens
-from .units import count, duration
 from .waiting import with_waiting, without_hurry
 
 SETTLED = 1.1
@@ -119,8 +119,8 @@ class Budgets:
                 break
         if possible < found.step_tokens or deadline.seconds < found.round.seconds:
             raise UsageError(
-                f"{deadline.flag}: {duration(deadline.seconds)} is too short for one round of this model on these "
-                "machines; give the run more time"
+                f"{deadline.flag}: {format_duration(deadline.seconds)} is too short for one round of this model "
+                "on these machines; give the run more time"
             )
         exact = predict(replace(found.job, tokens=int(tokens)), found.settings)
         # The last few percent can cost the fortieth round or a traffic budget, which settings for the exact one keep.
@@ -152,8 +152,8 @@ class Budgets:
         tokens = longer.job.tokens
         if tokens > self.most_epochs * self.epoch:
             needed = tokens * longer.job.fill / min(epochs or MANY_EPOCHS, MANY_EPOCHS)
-            data = f"--data with {count(_round_up(needed))} tokens"
-            return f"raise --tokens to {count(tokens)}, which needs {data}" if has_tokens else f"give {data}"
+            data = f"--data with {format_count(_round_up(needed))} tokens"
+            return f"raise --tokens to {format_count(tokens)}, which needs {data}" if has_tokens else f"give {data}"
         if deadline is not None:
             end = end_of_training(max(longer.finish, deadline.seconds) * SETTLED, deadline.hours, deadline.since)
             days = _round_up((end - deadline.since) / DAY)
@@ -162,13 +162,13 @@ class Budgets:
             return f"move --until to {format_date(deadline.since + days * DAY)}"
         if epochs is not None:
             return f"raise --epochs to {_round_up(tokens / self.epoch):g}"
-        return f"raise --tokens to {count(tokens)}"
+        return f"raise --tokens to {format_count(tokens)}"
 
 
 def date_lines(found: Prediction, deadline: Deadline, decay: str | None, budgets: Budgets) -> list[str]:
     """Say what a date has made of the budget, and whether more data would help."""
     date = format_date(deadline.at)
-    tokens = count(found.job.real_tokens)
+    tokens = format_count(found.job.real_tokens)
     if not is_short_of_data(found, deadline):
         schedule = ", at a constant learning rate that decays in the last fifth" if holds_peak(decay) else ""
         return [f"budget: {tokens} tokens by {date}{schedule}"]
@@ -178,7 +178,7 @@ def date_lines(found: Prediction, deadline: Deadline, decay: str | None, budgets
     possible = budgets.possible_by(deadline)
     return [
         line,
-        f"more data would help: the machines could train {count(possible)} tokens by then, which takes "
+        f"more data would help: the machines could train {format_count(possible)} tokens by then, which takes "
         + data_for(possible),
     ]
 

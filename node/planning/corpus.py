@@ -7,8 +7,9 @@ from atoll.node.data.mixing.traffic import DataCost
 from atoll.node.data.schedule import MANY_EPOCHS
 from atoll.node.models.data_config import MIX_MB
 from atoll.node.sizing.shape import ModelShape
+from atoll.protocol.base.units import format_count
 
-from .units import LARGEST_BYTE_VOCABULARY, count
+from .units import LARGEST_BYTE_VOCABULARY
 
 CORPUS = "hf://karpathy/fineweb-edu-100b-shuffle"
 """The sample of 100B tokens from FineWeb-Edu, shuffled and cut into files that are small enough to mix."""
@@ -26,7 +27,7 @@ FULL_FOLDERS = {"sample/350BT": 350e9, "data": 1.3e12}
 def data_for(tokens: float) -> str:
     """Say how much data a pre-training run of so many tokens needs, and name a public corpus that is large enough."""
     needed = tokens / MANY_EPOCHS
-    amount = f"--data with {count(needed)} tokens"
+    amount = f"--data with {format_count(needed)} tokens"
     if needed <= ESTIMATED_TOKENS:
         return f"{amount}, such as --data {CORPUS}"
     if needed <= TOKENS_PER_BYTE * SIZE:

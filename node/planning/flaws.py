@@ -6,11 +6,10 @@ import math
 
 from atoll.node.organiser.drafts import scaling
 from atoll.node.organiser.drafts.scaling import FEW_ROUNDS, LARGE_BATCH
-from atoll.protocol.base.units import several
+from atoll.protocol.base.units import format_count, several
 
 from .job import Job
 from .prediction import Prediction
-from .units import count
 
 
 def largest_step(job: Job) -> float:
@@ -35,7 +34,7 @@ def describe(found: Prediction) -> str:
     flaws = []
     if found.step_tokens > largest_step(found.job):
         times = found.step_tokens / scaling.suited_batch(found.job.tokens)
-        tokens = count(found.step_tokens * found.job.fill)
+        tokens = format_count(found.step_tokens * found.job.fill)
         flaws.append(f"a step of all nodes has {tokens} tokens, {times:.0f} times as many as suit this budget")
     if found.actual_rounds < needed_rounds(found):
         rounds = f"the run has only {several(found.actual_rounds, 'round')}"

@@ -13,12 +13,8 @@ Format = tuple[str, int]
 """The name of a codec, and the density that matters only to ``sparse``."""
 FINE = ("int8", "int4")
 """The codecs that cost next to nothing in learning."""
-COARSE = "int2"
-
-
-def dense_codecs(protocol: int) -> list[str]:
-    """Return the codecs that send every value and that nodes of this protocol version have, from the finest on."""
-    return [name for name in (*FINE, COARSE) if get_codec(name).protocol <= protocol]
+DENSE = (*FINE, "int2")
+"""The codecs that send every value, from the finest on."""
 
 
 def bytes_both_ways(name: str, members: int) -> float:
@@ -30,17 +26,17 @@ def bytes_both_ways(name: str, members: int) -> float:
     return math.fsum(bytes_per_parameter(name, members))
 
 
-def thriftier_than_sparse(density: int, members: int, protocol: int) -> list[str]:
+def thriftier_than_sparse(density: int, members: int) -> list[str]:
     """Return the dense codecs that beat ``sparse`` both in loss and in :func:`bytes_both_ways`."""
     sparse = with_density("sparse", density)
     return [
         name
-        for name in dense_codecs(protocol)
+        for name in DENSE
         if get_codec(name).loss_cost <= get_codec(sparse).loss_cost
         and bytes_both_ways(name, members) <= bytes_both_ways(sparse, members)
     ]
 
 
-def is_sparse_useful(density: int, members: int, protocol: int) -> bool:
+def is_sparse_useful(density: int, members: int) -> bool:
     """Return whether ``sparse`` is a way to save traffic. It may be the fastest codec even where it is not."""
-    return not thriftier_than_sparse(density, members, protocol)
+    return not thriftier_than_sparse(density, members)

@@ -46,11 +46,9 @@ _DENSITY = "codec.density"
 _MODEL = ("preset", "model", "context", "lora", "base_dtype")
 _SIZES = {f"model.{name}": name for name in (*PRESETS[DEFAULT_PRESET], "tied")}
 _PREDICTED = {FLAGS[name] for name in (*_SEARCHED, *_MODEL, "from_scratch", "optimizer")} | {
-    "protocol",
     "round.silence",
     "round.pace",
     "round.allowance",
-    "round.check",
     "round.robust",
     "audit.auditor",
     CHECKPOINTS,
@@ -68,8 +66,6 @@ def fixed(given: RunSettings) -> dict[str, Any]:
         read_value(FLAGS[name], str(found[name]), {}, FLAG_OF[FLAGS[name]])
     if _DENSITY in given.values:
         found = {"codec": "sparse", "density": given.values[_DENSITY]} | found
-    elif not given.allows(_DENSITY):
-        found["density"] = KEPT
     codec = found.get("codec")
     has_factors = codec is not None and get_codec(codec).has_factors
     refused = {
@@ -166,14 +162,13 @@ def guards(given: RunSettings) -> dict[str, Any]:
     is_by_tokens = values.get("round.by", "tokens") == "tokens" and values.get("budget.by", "tokens") == "tokens"
     job_fields: dict[str, Any] = {
         "is_divided": bool(values.get("round.nodes")),
-        "counts_tokens": is_by_tokens and given.allows("budget.by", "tokens"),
+        "counts_tokens": is_by_tokens,
     }
     if values.get("round.robust"):
-        allowance = values.get("round.allowance", 0)
         quorum = values.get("round.quorum", 1)
-        job_fields["allowance"] = allowance
-        job_fields["contributors"] = quorum if allowance and quorum > 2 else 1
-        job_fields["is_checked"] = values.get("round.check", False)
+        job_fields["allowance"] = values["round.allowance"]
+        job_fields["contributors"] = quorum if quorum > 2 else 1
+        job_fields["is_checked"] = True
     return job_fields
 
 

@@ -10,7 +10,6 @@ from atoll.node.organiser.drafts.scaling import FULL
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.codecs.sparse import KEPT, with_density
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.versions import NEWEST_PROTOCOL
 
 from .machines import Machine
 
@@ -57,7 +56,7 @@ class Job:
     relay: float = math.inf
     """The cap of the run's relay in bytes per second."""
     allowance: int = 0
-    """How many times the median node's work counts for one node, or 0 if there is no limit."""
+    """How many times the median node's work counts for one node, or 0 without robust merging."""
     contributors: int = 1
     """The fewest members that a round waits for."""
     is_checked: bool = False
@@ -78,8 +77,6 @@ class Job:
     """The mean for data of counted examples, by which a fine-tuning run sizes its steps."""
     data: DataCost = field(default_factory=DataCost)
     """What the training data costs a node in downloads and disk space."""
-    protocol: int = NEWEST_PROTOCOL
-    """The highest protocol version that the run may need."""
     rehearsal: Rehearsal = Rehearsal()
     is_audited: bool = False
     """Whether the run has an auditor. That is decided after its settings, and changes only the disk space."""

@@ -22,7 +22,6 @@ from atoll.node.organiser.drafts.model_pins import (
     DEFAULT_CONTEXT,
     add_default_targets,
     new_model_settings,
-    pin_model,
     pin_model_config,
     with_padded_vocabulary,
 )
@@ -132,7 +131,7 @@ def resolved(given: RunSettings) -> RunSettings:
         values |= {f"model.{key}": marked[key] for key in ("tokenizer", "added_rows") if key in marked}
     elif "model.preset" in values and "model.tokenizer" in values and not old_model:
         table = {"tokenizer": values["model.tokenizer"]}
-        sized = with_padded_vocabulary(table) if given.limit.pads_vocabulary else pin_model(table)
+        sized = with_padded_vocabulary(table)
         values.setdefault("model.vocab", sized["vocab"])
     return replace(given, values=values, assigned=given.assigned - {f"model.{key}" for key in _COUNTED})
 

@@ -28,7 +28,7 @@ from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.archive.quota import wanted_budget
 from atoll.protocol.base.errors import ResourceError, UsageError
 from atoll.protocol.base.rates import Caps
-from atoll.protocol.base.units import human_bytes
+from atoll.protocol.base.units import format_count, human_bytes
 from atoll.protocol.libp2p.streams.rate_options import RELAY_RATE
 
 from . import DEFAULT_NODES, DOWNTIME, MAX_TICKET_GROUP, RTT, disk_wear, flaws, given_settings, report, units
@@ -369,7 +369,7 @@ def _completed(options: PlanOptions) -> tuple[PlanOptions, bool]:
         options = replace(options, epochs=TUNING_EPOCHS)
     check_options(options)
     options = options.with_tokenizer()
-    if deadline is not None and options.given.allows("inner.decay", DECAY_BY_DATE):
+    if deadline is not None:
         options = replace(options, given=options.given.with_defaults({"inner.decay": DECAY_BY_DATE}))
     return options, has_usual_length
 
@@ -502,7 +502,7 @@ def _with_length(options: PlanOptions, budgets: Budgets, epoch: Epoch | None) ->
     usual = TOKENS_PER_PARAMETER * found.job.shape.trained
     if found.job.tokens == usual:
         return found, []
-    tokens_text = f"{units.count(found.job.tokens)} tokens, because the usual {units.count(usual)}"
+    tokens_text = f"{format_count(found.job.tokens)} tokens, because the usual {format_count(usual)}"
     return found, [f"budget: {tokens_text} would give these nodes too few rounds or steps"]
 
 
@@ -531,7 +531,6 @@ def _job(options: PlanOptions, given: RunSettings, shape: ModelShape, kinds: Seq
     choice = given.model
     default_optimizer = "adamw" if choice.model or options.is_tuned else "muon"
     has_own_data = options.has_data or options.is_tuned or options.output is not None
-    default_pace = Job.pace if given.allows("round.pace", Job.pace) else "slowest"
     return Job(
         shape,
         tuple(kinds),
@@ -539,14 +538,13 @@ def _job(options: PlanOptions, given: RunSettings, shape: ModelShape, kinds: Seq
         optimizer=given.values.get("inner.optimizer", default_optimizer),
         silence=given.values.get("round.silence", Job.silence),
         checkpoint_every=given.values.get(given_settings.CHECKPOINTS, Job.checkpoint_every),
-        pace=given.values.get("round.pace", default_pace),
+        pace=given.values.get("round.pace", Job.pace),
         relay=relay,
         helper=helper,
         relayed=1.0 if options.relayed is None else options.relayed,
         is_pretrained=choice.model is not None or choice.lora is not None,
         is_tuned=options.is_tuned,
         data=DataCost() if has_own_data else assumed_cost(shape),
-        protocol=given.limit.version,
         mfu=options.mfu or MFU,
         is_mfu_fixed=bool(options.mfu),
         rtt=units.read_seconds(options.rtt, "--rtt", may_be_zero=True),
@@ -619,7 +617,7 @@ def _server_rates(options: PlanOptions) -> tuple[float, float]:
         helper = units.read_rate(options.helper_rate, "--helper-rate")
     has_helpers = options.given.with_new_features().values.get("round.helpers")
     if options.helper_rate is not None and not has_helpers:
-        raise UsageError("--helper-rate: a run takes helpers only with round.helpers and protocol 5; leave it out")
+        raise UsageError("--helper-rate: a run takes helpers only with round.helpers; leave it out")
     if not has_helpers:
         helper = 0.0
     return min(relay, caps.upload, caps.download), helper

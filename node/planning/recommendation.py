@@ -11,13 +11,14 @@ from atoll.node.organiser.drafts.summaries import Notes
 from atoll.node.organiser.drafts.tokenizer_choice import VOCABULARY, takes_subwords
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import UsageError
+from atoll.protocol.base.units import format_count
 
 from . import flaws, given_settings
 from .learning import planned_loss
 from .models import resolved
 from .planner import PlanOptions, as_hosted, budgets_for, check_options
 from .prediction import Prediction
-from .units import BYTES_PER_SUBWORD, count
+from .units import BYTES_PER_SUBWORD
 
 LEAST_TOKENS_PER_PARAMETER = 5
 """A preset needs this many to be a candidate. With fewer, the scaling law would prefer any larger model."""
@@ -54,7 +55,7 @@ class Recommendation:
         best, *others = self.candidates
         lines = [f"model: --preset {best.preset} is expected to learn most by that date"]
         for other in others[:2]:
-            tokens = count(other.found.job.tokens)
+            tokens = format_count(other.found.job.tokens)
             lines.append(
                 f"  {other.preset} would train {tokens} tokens, and end {other.loss / best.loss - 1:.1%} higher"
             )

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from atoll.protocol.archive.quota import checkpoints_within, kept_steps
-from atoll.protocol.base.units import format_rate, human_bytes, several
+from atoll.protocol.base.units import format_count, format_duration, format_rate, human_bytes, several
 from atoll.protocol.codecs import get_codec, has_density
 from atoll.protocol.rules.counting.work import OPEN_SPEED
 from atoll.protocol.rules.inner_optimizers import inner_optimizer
@@ -25,7 +25,6 @@ from .prediction import Prediction, predict
 from .search import TARGET, bottleneck, curve, fits_in, utilisation_as_planned
 from .server import ServerPlan
 from .traffic import TrafficPlan
-from .units import count, duration
 from .worth import Worth
 
 REMEDY = "raise --tokens"
@@ -209,7 +208,7 @@ def _four_bits(prediction: Prediction) -> list[str]:
 
 
 def _unequal_speeds(prediction: Prediction) -> list[str]:
-    """Return a warning if the allowance or robust merging would discard much work of the fastest nodes."""
+    """Return a warning if the allowance would discard much work of the fastest nodes."""
     allowance = prediction.job.allowance
     max_speed = MAX_GRANT if prediction.job.is_divided else MAX_SPEED
     counted = min(kind.counted for kind in prediction.needs)
@@ -220,9 +219,6 @@ def _unequal_speeds(prediction: Prediction) -> list[str]:
             f"only {counted:.0%} of the fastest nodes' work counts, because they are far above the median; grant them "
             f"more with `atoll ticket issue --speed {speed}`"
         ]
-    steps = [kind.step_seconds for kind in prediction.needs]
-    if not allowance and max(steps) > 2 * min(steps):
-        return ["robust merging clips the work of a few much faster nodes; if you trust all, set round.robust = false"]
     return []
 
 
@@ -266,10 +262,10 @@ def to_text(
     """
     job = found.job
     settings = found.settings
-    frozen = f" and {count(job.shape.frozen)} frozen" if job.shape.frozen else ""
+    frozen = f" and {format_count(job.shape.frozen)} frozen" if job.shape.frozen else ""
     lines = [
-        f"{count(job.shape.trained)} trained{frozen} parameters, context {job.shape.context}, {count(job.real_tokens)} "
-        f"tokens, {several(job.nodes, 'node')}, round trip {duration(job.rtt)}",
+        f"{format_count(job.shape.trained)} trained{frozen} parameters, context {job.shape.context}, "
+        f"{format_count(job.real_tokens)} tokens, {several(job.nodes, 'node')}, round trip {format_duration(job.rtt)}",
         "",
     ]
     for index, kind in enumerate(found.needs):
@@ -343,8 +339,8 @@ def _rows(
     if rates:
         rows["optimizer"] = _describe_optimizer(job, rates)
     rows["round"] = (
-        f"{duration(prediction.cycle)}, with {duration(settings.fragments * averaging.seconds)} of averaging; a node "
-        f"sends up to {human_bytes(max(_sent(prediction)))}"
+        f"{format_duration(prediction.cycle)}, with {format_duration(settings.fragments * averaging.seconds)} of "
+        f"averaging; a node sends up to {human_bytes(max(_sent(prediction)))}"
     )
     if settings.fragments > 1:
         rows["round"] += f" (for all {settings.fragments} fragments together)"
@@ -369,7 +365,7 @@ def _rows(
         rows["server's disk"] = server.describe()
         if math.isfinite(prediction.finish):
             rows["rewind"] = _rewind(prediction, server)
-    rows["time to join"] = duration(prediction.join) if math.isfinite(prediction.join) else "never"
+    rows["time to join"] = format_duration(prediction.join) if math.isfinite(prediction.join) else "never"
     if behind := _behind(prediction):
         rows["time to join"] += f" (without the {several(behind, 'node')} that cannot keep up)"
     if math.isinf(prediction.finish):
@@ -383,7 +379,7 @@ def _rows(
         speed = f"{prediction.tokens_per_second * job.shape.fill:,.0f} tokens/s"
         if job.shape.fill < 1:
             speed += " without padding"
-        rows["time to finish"] = f"{duration(prediction.finish)} ({speed}; {rounds})"
+        rows["time to finish"] = f"{format_duration(prediction.finish)} ({speed}; {rounds})"
     return rows
 
 
@@ -398,7 +394,9 @@ def _use_rows(prediction: Prediction) -> dict[str, str]:
     if repeated := max(kind.repeated for kind in prediction.needs):
         rows["utilisation"] += f" ({repeated:.0%} of the computation repeats forward passes to save memory)"
     if math.isfinite(job.mtbf):
-        rows["failures"] = f"each node fails every {duration(job.mtbf)} and is away for {duration(job.downtime)}"
+        rows["failures"] = (
+            f"each node fails every {format_duration(job.mtbf)} and is away for {format_duration(job.downtime)}"
+        )
     else:
         rows["failures"] = "none are assumed; see --mtbf"
     if abs(prediction.goodput - prediction.utilisation) >= LEAST_DIFFERENCE:
@@ -437,7 +435,7 @@ def _rewind(prediction: Prediction, server: ServerPlan) -> str:
     steps = kept_steps(checkpoints, run.outer_steps, run.checkpoint_every)
     if not steps:
         return "to the start, or to the last few outer steps"
-    back = duration(prediction.finish * (1 - steps[0] / run.outer_steps))
+    back = format_duration(prediction.finish * (1 - steps[0] / run.outer_steps))
     return f"to the start, or to {several(len(steps), 'state')} up to {back} back"
 
 
@@ -455,7 +453,7 @@ def _machine(kind: Needs) -> list[str]:
         f"down: {'fits' if kind.fits else 'does not fit'}",
         f"  device memory {human_bytes(device.memory.total)} of {human_bytes(device.capacity)} ({device.settings})",
         f"  RAM {human_bytes(kind.ram)}{offload}, disk {human_bytes(kind.disk)}, "
-        f"inner step {duration(kind.step_seconds)}",
+        f"inner step {format_duration(kind.step_seconds)}",
     ]
 
 
@@ -495,6 +493,6 @@ def plot(found: Prediction, path: Path) -> None:
     axes.plot(*points[len(points) // 2], "o", color="#c2410c", label="your links")
     axes.axhline(100 * TARGET, color="#949494", linestyle="--", linewidth=1, label=f"target, {TARGET:.0%}")
     axes.set(xscale="log", ylim=(0, 102), xlabel="slowest upload rate, Mbit/s", ylabel="calculated utilisation, %")
-    axes.set_title(f"{count(found.job.shape.trained)} parameters on {several(found.job.nodes, 'node')}")
+    axes.set_title(f"{format_count(found.job.shape.trained)} parameters on {several(found.job.nodes, 'node')}")
     axes.legend(loc="lower right")
     figure.savefig(path, format="png")

@@ -18,7 +18,7 @@ from atoll.protocol.codecs.sparse import KEPT
 
 from .audits import usual_audits
 from .flaws import needed_rounds
-from .formats import Format, dense_codecs, is_sparse_useful, thriftier_than_sparse
+from .formats import DENSE, Format, is_sparse_useful, thriftier_than_sparse
 from .job import Settings
 from .learning import loss_cost, loss_exponent
 from .prediction import Prediction, predict
@@ -158,18 +158,17 @@ def _dense_formats(plan: Prediction, fixed: Mapping[str, Any]) -> list[Format]:
     own = plan.settings.codec, plan.settings.density
     if "codec" in fixed:
         return [own]
-    codecs = dense_codecs(plan.job.protocol)
-    if plan.settings.codec not in codecs:
-        thriftier = thriftier_than_sparse(plan.settings.density, plan.members, plan.job.protocol)
+    if plan.settings.codec not in DENSE:
+        thriftier = thriftier_than_sparse(plan.settings.density, plan.members)
         return [own, *((codec, KEPT) for codec in thriftier)]
-    return [(codec, KEPT) for codec in codecs[codecs.index(plan.settings.codec) :]]
+    return [(codec, KEPT) for codec in DENSE[DENSE.index(plan.settings.codec) :]]
 
 
 def _sparse_formats(plan: Prediction, fixed: Mapping[str, Any]) -> list[Format]:
     if "codec" in fixed and not get_codec(fixed["codec"]).is_sparse:
         return []
     densities = [fixed["density"]] if "density" in fixed else DENSITIES
-    return [("sparse", density) for density in densities if is_sparse_useful(density, plan.members, plan.job.protocol)]
+    return [("sparse", density) for density in densities if is_sparse_useful(density, plan.members)]
 
 
 def _variants(plan: Prediction, fixed: Mapping[str, Any], formats: Sequence[Format]) -> Iterator[Settings]:

@@ -10,7 +10,7 @@ from typing import Any
 
 from atoll.node.organiser.drafts import scaling
 from atoll.protocol.base.errors import UsageError
-from atoll.protocol.base.units import format_rate
+from atoll.protocol.base.units import format_duration, format_rate
 from atoll.protocol.codecs import DENSITIES, get_codec, has_density
 from atoll.protocol.codecs.sparse import KEPT
 from atoll.protocol.rules.manifest_checks import MAX_FRAGMENTS
@@ -19,13 +19,12 @@ from atoll.protocol.wire.messages import MAX_MEMBERS
 
 from . import relay_streams
 from .flaws import largest_step
-from .formats import FINE, Format, dense_codecs
+from .formats import DENSE, FINE, Format
 from .job import Job, Settings, may_train_through
 from .lanes import as_nodes
 from .learning import learning_speed
 from .needs import Needs, busy_batch, needs_of
 from .prediction import Prediction, predict
-from .units import duration
 
 TARGET = 0.95
 MAX_INNER_STEPS = 500
@@ -69,7 +68,7 @@ def choose(job: Job, fixed: Mapping[str, Any], *, may_cut: bool = True) -> Predi
     """
     _check(job, fixed)
     _predicted.cache_clear()
-    formats = _formats(job, fixed)
+    formats = _formats(fixed)
     fastest = _choose_among(job, fixed, may_cut, formats)
     if fastest.settings.codec in FINE or "codec" in fixed:
         return fastest
@@ -80,14 +79,14 @@ def choose(job: Job, fixed: Mapping[str, Any], *, may_cut: bool = True) -> Predi
     return max([*milder, fastest], key=learning_speed)
 
 
-def _formats(job: Job, fixed: Mapping[str, Any]) -> list[Format]:
+def _formats(fixed: Mapping[str, Any]) -> list[Format]:
     """Return the formats that may be chosen, in the order of their cost in learning."""
     densities = [fixed["density"]] if "density" in fixed else DENSITIES[::-1]
     if "codec" in fixed:
         name = fixed["codec"]
         return [(name, density) for density in densities] if has_density(name) else [(name, KEPT)]
     sparse = [("sparse", density) for density in densities]
-    return [(codec, KEPT) for codec in dense_codecs(job.protocol)] + sparse
+    return [(codec, KEPT) for codec in DENSE] + sparse
 
 
 def _choose_among(job: Job, fixed: Mapping[str, Any], may_cut: bool, formats: Sequence[Format]) -> Prediction:
@@ -185,7 +184,7 @@ def _best_stages(job: Job, fixed: Mapping[str, Any]) -> int:
     counts = [stages for stages in counts if 2 * stages <= job.gpus] or counts
     box = max(machine.gpus for machine in job.machines)
     suited_to_box = [stages for stages in counts if stages % box == 0 or box % stages == 0]
-    formats = _formats(job, fixed)
+    formats = _formats(fixed)
     best = counts[0]
     best_speed = 0.0
     for stages in suited_to_box or counts:
@@ -348,7 +347,7 @@ def _speed_bottleneck(prediction: Prediction) -> tuple[str, str]:
     averaging = prediction.round
     host_seconds = prediction.groups * averaging.host
     if averaging.transfer >= max(averaging.latency, host_seconds):
-        transfer = duration(averaging.transfer)
+        transfer = format_duration(averaging.transfer)
         if averaging.limit == "relay":
             return "relay", (
                 f"a round needs {transfer} to pass the relay's cap of {format_rate(job.relay)}; raise --relay-rate on "
@@ -364,9 +363,10 @@ def _speed_bottleneck(prediction: Prediction) -> tuple[str, str]:
             remedy = remedy or _beyond_links(prediction)
             return averaging.limit, f"{link} needs {transfer} for each {averaging.limit} of a round{remedy}"
     if averaging.latency >= max(averaging.transfer, host_seconds):
-        latency = duration(averaging.latency)
+        latency = format_duration(averaging.latency)
         return "latency", f"a round needs {latency} for round trips alone; raise --batch, or make the run longer"
     return "host", (
-        f"one process per node encodes, sends and applies every update, which takes {duration(averaging.seconds)} a "
-        "round; raise --batch or --inner-steps, or divide the model with --stages"
+        f"one process per node encodes, sends and applies every update, which takes "
+        f"{format_duration(averaging.seconds)} a round; raise --batch or --inner-steps, or divide the model "
+        "with --stages"
     )

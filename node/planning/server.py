@@ -71,6 +71,5 @@ def planned_size(found: Prediction, given: RunSettings) -> RunSize:
         fragments=settings.fragments,
         stages=settings.stages,
         has_tickets=values.get("access.admit") in ("ticket", "earned"),
-        is_steerable=values.get("access.steerable", given.allows("access.steerable")),
         is_audited=found.job.is_audited,
     )

@@ -19,7 +19,7 @@ from atoll.protocol.codecs import get_codec
 
 from . import flaws
 from .audits import AuditPlan
-from .formats import dense_codecs
+from .formats import DENSE
 from .lanes import stage_of
 from .needs import ACTIVATION_BYTES
 from .network import COPIES
@@ -247,7 +247,7 @@ class TrafficPlan:
         settings = self.found.settings
         alternatives = {}
         if not get_codec(settings.codec).is_sparse:
-            coarsest = dense_codecs(job.protocol)[-1]
+            coarsest = DENSE[-1]
             alternatives[f"--codec {coarsest}"] = predict(job, replace(settings, codec=coarsest))
         steps = 2 * settings.inner_steps
         longer = predict(job, replace(settings, inner_steps=steps, overlap=2 * settings.overlap))

@@ -9,10 +9,9 @@ from atoll.options import option
 
 from .counts import parse_count
 from .hub_links import read_model
-from .setting_options import choice_enums, setting
+from .setting_options import setting
 
 MODEL = "Model"
-__getattr__ = choice_enums(__name__, BaseDtype="model.base_dtype")
 
 
 def _lower(name: str | None) -> str | None:

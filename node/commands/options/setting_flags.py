@@ -53,7 +53,6 @@ class SettingFlags:
     rank: int | None = None
     rounds: int | None = None
     admit: str | None = None
-    protocol: int | None = None
     lr: float | None = None
     settings: list[str] | None = None
 

@@ -8,8 +8,6 @@ So an option is declared with its key alone, :func:`describe` completes it when 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection
-from enum import StrEnum
 from typing import Annotated, Any
 
 from atoll.node.organiser.drafts.flags import FLAG_OF, FLAGS
@@ -40,21 +38,6 @@ def describe(parameter: Any) -> None:
         parameter.metavar += "|link"
     if not isinstance(parameter.show_default, str):
         parameter.show_default = default_of(key) or False
-
-
-def choice_enums(module: str, without: Collection[str] = (), **keys: str) -> Callable[[str], Any]:
-    """Return a module's ``__getattr__`` (PEP 562) that makes enums of the choices of fields, which 0.2 exported."""
-    made: dict[str, Any] = {}
-
-    def enum(name: str) -> Any:
-        if name not in keys:
-            raise AttributeError(name)
-        from atoll.node.organiser.drafts.settings import choices_of
-
-        members = {choice.replace("/", "_"): choice for choice in choices_of(keys[name]) if choice not in without}
-        return made.setdefault(name, StrEnum(name, members, module=module))  # type: ignore[misc]
-
-    return enum
 
 
 SetOption = Annotated[

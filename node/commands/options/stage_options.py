@@ -6,10 +6,9 @@ from typing import Annotated
 
 from atoll.options import option
 
-from .setting_options import choice_enums, setting
+from .setting_options import setting
 
 STAGES = "Stages"
-__getattr__ = choice_enums(__name__, Activations="stages.activations")
 
 StagesOption = Annotated[
     int | None, setting("--stages", "Cut the model into N pipeline stages. A node holds one.", STAGES, min=1, max=64)

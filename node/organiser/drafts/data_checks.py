@@ -1,4 +1,4 @@
-"""What an organiser is told about the data of a run: its epochs, what is left out, and the faults of old manifests."""
+"""What an organiser is told about the data of a run: its epochs, and what is left out."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from atoll.node.data.markup import markup_warnings
 from atoll.node.data.mixing.advice import mixing_warnings, validation_lines, validation_warnings
 from atoll.node.data.mixing.traffic import DataCost, affordable_mix_mb
 from atoll.node.data.mixture import Epoch, Mixture
-from atoll.node.data.pinning import as_list, old_faults, read_pinned, repeat_warnings, survey_of
+from atoll.node.data.pinning import as_list, read_pinned, repeat_warnings, survey_of
 from atoll.node.data.schedule import MANY_EPOCHS
 from atoll.node.data.selection import local_candidates
 from atoll.node.data.shards import schedule_for, schedule_of
@@ -29,14 +29,12 @@ from atoll.node.data.units import Units
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, InnerConfig, read_model_table
 from atoll.node.models.data_config import MIX_MB, DataConfig, parse_weights
-from atoll.node.models.faults import model_faults
 from atoll.node.models.module_config import ModuleConfig, is_module
 from atoll.protocol.base.errors import DataError, UsageError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import several
 from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.sync.file_list import split_paths
 
 from . import scaling
 from .given import Given, Tables
@@ -45,12 +43,6 @@ from .model_pins import DEFAULT_CONTEXT, pin_model, pin_model_config
 
 SAMPLE_BYTES, SAMPLES = 4096, 64
 """How much of a text in memory is tokenised to estimate its tokens."""
-
-
-def epoch_tokens(data: DataConfig, tokenizer: Path | None, context: int, index: Index | None) -> int | None:
-    """Return only the tokens of :func:`measure_epoch`. This is the released form of that function."""
-    epoch = measure_epoch(data, tokenizer, context, index)
-    return None if epoch is None else epoch.tokens
 
 
 def measure_epoch(data: DataConfig, tokenizer: Path | None, context: int, index: Index | None) -> Epoch | None:
@@ -179,7 +171,7 @@ def run_epochs(manifest: Manifest, peers: int | None = None, folder: Path | None
 def large_file_warnings(manifest: Manifest) -> list[str]:
     """Return warnings if the new data of a live run has files that are too large to mix, or to validate on many."""
     data = DataConfig.from_table(manifest.data)
-    index = _index(data, None) if data.is_spread else None
+    index = _index(data, None)
     if index is None:
         return []
     schedule = schedule_of(data, index, read_model_table(manifest.model))
@@ -189,7 +181,7 @@ def large_file_warnings(manifest: Manifest) -> list[str]:
 def with_affordable_mixing(manifest: Manifest, peers: int | None) -> Manifest:
     """Return a new run with a lower ``data.mix_mb`` if the default costs its nodes too much. A given value stays."""
     data = DataConfig.from_table(manifest.data)
-    index = _index(data, None) if data.is_spread and data.mix_mb is None else None
+    index = _index(data, None) if data.mix_mb is None else None
     if index is None:
         return manifest
     schedule = schedule_of(data, index, read_model_table(manifest.model))
@@ -283,7 +275,7 @@ def sharing_notes(manifest: Manifest, *folders: Path) -> list[str]:
 
 
 def _reading_warnings(manifest: Manifest, folder: Path | None) -> list[str]:
-    """Return warnings about a manifest that trains on the wrong tokens, or whose examples were counted otherwise."""
+    """Return warnings about examples that were counted for another context, or about a ``text`` source."""
     tables = Tables.of(manifest.model_dump())
     data, context = tables.data.located(folder), tables.model.context
     index = _index(data, folder)
@@ -292,19 +284,9 @@ def _reading_warnings(manifest: Manifest, folder: Path | None) -> list[str]:
             f"the examples were counted for a context of {index.context}, so the epochs at {context} are only "
             'estimated; write files = "auto" in [data], and sign again'
         ]
-    if data.keeps_copies_together or is_module(manifest.model):
+    if data.source != "text":
         return []
-    faults = []
-    if data.source == "text":
-        faults = repeat_warnings(data, _text_sources(data)) + split_warnings(data, context)
-    if data.examples and not data.is_sharded:
-        return faults
-    tokenizer = load_tokenizer(spec_of(tables.model).tokenizer_folder())
-    sources = _sources(data, index) if index and data.source == "files" else []
-    faults += old_faults(data, tokenizer, index, sources)
-    if not data.examples:
-        faults += model_faults(manifest)
-    return faults
+    return repeat_warnings(data, _text_sources(data)) + split_warnings(data, context)
 
 
 def split_warnings(data: DataConfig, context: int) -> list[str]:
@@ -360,13 +342,4 @@ def _index(data: DataConfig, folder: Path | None) -> Index | None:
 def _text_sources(data: DataConfig) -> list[Source]:
     with contextlib.suppress(DataError):
         return [Source(file.name, file.path) for file in local_candidates(as_list(data.path)) if file.path]
-    return []
-
-
-def _sources(data: DataConfig, index: Index) -> list[Source]:
-    """Return the files of ``index`` that are at the manifest's paths, judging by their names and sizes."""
-    sizes = {file.name: file.size for file in index.files}
-    with contextlib.suppress(DataError):
-        found = local_candidates(split_paths(data.path), split_paths(data.val_path))
-        return [Source(file.name, file.path) for file in found if file.path and sizes.get(file.name) == file.size]
     return []

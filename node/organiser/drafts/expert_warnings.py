@@ -7,7 +7,6 @@ import re
 
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import HFModelConfig, InnerConfig, read_model_table
-from atoll.node.models.faults import FIELDS_PROTOCOL
 from atoll.node.models.huggingface.hf import HFSpec
 from atoll.node.models.spec import ROUTED
 from atoll.node.models.staged import StagedSpec
@@ -28,8 +27,8 @@ def expert_warnings(manifest: Manifest) -> list[str]:
         return []
 
     warnings = []
-    # A weight of 0 is the organiser's choice, and model_faults() speaks for older manifests.
-    if config.router_aux_loss_coef is None and manifest.protocol >= FIELDS_PROTOCOL:
+    # A weight of 0 is the organiser's choice.
+    if config.router_aux_loss_coef is None:
         warnings.append(_unbalanced(whole))
     inner = InnerConfig.from_table(manifest.inner)
     stacked = sum(math.prod(tensor.shape) for tensor in experts if len(tensor.shape) > 2)

@@ -29,7 +29,7 @@ from .summaries import Notes
 
 PLAIN_NOTE = "chat template: atoll's plain one, because the tokenizer has none; see --chat-template"
 UNPACKED = {"data.packing": "single"}
-_READING = ("model.", "data.", "stages.", "protocol")
+_READING = ("model.", "data.", "stages.")
 _OWN_STEP = {"inner.batch", "round.every"}
 _OWN_ROUNDS = {f"round.{name}" for name in ("overlap", "fragments", "merge", "mix", "eager", "by", "every")}
 
@@ -54,7 +54,7 @@ def count_examples(given: RunSettings, model: Mapping[str, Any]) -> Examples | N
 def trainers(given: RunSettings, trained: float, nodes: int) -> int:
     """Return how many of the expected nodes should train, in a run of ``trained`` examples over all its epochs."""
     has_own_group = given.values.keys() & {"round.nodes", "round.max_group", *_OWN_STEP}
-    has_seats = given.allows("round.nodes") and given.values.get("stages.count", 1) == 1
+    has_seats = given.values.get("stages.count", 1) == 1
     if has_own_group or not has_seats:
         return nodes
     return min(max(scaling.most_trainers(trained), given.values.get("round.quorum", 1)), nodes)
@@ -109,7 +109,7 @@ def rehearsed_run(run: rehearsing.Run, examples: Examples | None, epoch_tokens: 
 def with_data_fields(manifest: Manifest, given: RunSettings, survey: Survey | None) -> tuple[Manifest, Notes]:
     """Return a new run with the fields that need its counted data, and what to say of them."""
     examples = Examples.of(survey, manifest.data.get("weights"))
-    if examples is not None and examples.fill < scaling.FULL and given.allows("data.fill"):
+    if examples is not None and examples.fill < scaling.FULL:
         manifest = manifest.replace(data={"fill": examples.fill})
     manifest, notes = _with_rehearsal(manifest, given, examples)
     if manifest.data.get("chat_template") == plain_template.TEXT and "data.chat_template" not in given.values:
@@ -156,7 +156,7 @@ def held_out_lines(examples: Examples, given: RunSettings) -> list[str]:
     line = f"held out and never trained: {several(examples.held_out, 'row')}"
     if examples.held_out_text:
         line += f", and about {examples.held_out_text:,} tokens of the documents"
-    return [f"{line}; --set data.hold_out=false trains on all" if given.allows("data.hold_out") else line]
+    return [f"{line}; --set data.hold_out=false trains on all"]
 
 
 def padding_warnings(tokens: int | None, fill: float) -> list[str]:

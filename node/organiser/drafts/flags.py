@@ -20,7 +20,7 @@ MODEL_FLAGS = {
 }
 """The fields of :class:`.model_choice.ModelChoice`."""
 EXAMPLE_FLAGS = {name: f"data.{name}" for name in ("columns", "chat_template", "loss_on")}
-"""The flags that need ``data.examples``."""
+"""The flags that say how examples are read."""
 DATA_FLAGS = EXAMPLE_FLAGS | {
     "data": "data.path",
     "val_data": "data.val_path",
@@ -41,6 +41,6 @@ PLAIN_FLAGS = {name: f"round.{name}" for name in _ROUND} | {
     "admit": "access.admit",
 }
 """The flags whose value goes into the manifest as it is."""
-FLAGS = MODEL_FLAGS | DATA_FLAGS | PLAIN_FLAGS | {"protocol": "protocol"}
+FLAGS = MODEL_FLAGS | DATA_FLAGS | PLAIN_FLAGS
 FLAG_OF = {key: "--" + name.replace("_", "-") for name, key in FLAGS.items()}
 """The flag of each key that has one."""

@@ -82,7 +82,6 @@ class Given(Tables):
         keys: The dotted names of the fields that the author has set.
     """
 
-    protocol: int
     round: RoundSection
     outer: OuterSection
     codec: CodecSection
@@ -120,7 +119,6 @@ class Given(Tables):
             model=tables.model,
             data=tables.data,
             inner=tables.inner,
-            protocol=fields["protocol"],
             round=section("round", RoundSection),
             outer=section("outer", OuterSection),
             codec=section("codec", CodecSection),

@@ -38,10 +38,9 @@ from atoll.protocol.rules.manifest_checks import MAX_FRAGMENTS
 from atoll.protocol.rules.tables.defaults import suggested_chunk, with_version
 from atoll.protocol.rules.tables.round_section import rounds_in_flight
 from atoll.protocol.rules.tables.state_section import StateSection
-from atoll.protocol.rules.versions import FILES_PROTOCOL, PROTOCOL, lowest_version, version_of
 from atoll.protocol.wire.messages import NO_DIGEST
 
-from .given import Given, Tables, keys_of, spelled
+from .given import Given
 from .model_pins import pin_model
 from .scaling import SPARSE_OUTER, inner_defaults, seats, trains_through
 from .stage_drafts import complete_stages, cut_model
@@ -129,7 +128,7 @@ def pinned(given: Given) -> Given:
 
     table = given.fields.get("model", {})
     stages = given.stages.count
-    given = given.with_tables(model=cut_model(table, stages, given.fields) if stages > 1 else pin_model(table))
+    given = given.with_tables(model=cut_model(table, stages) if stages > 1 else pin_model(table))
     model = given.model
     if given.data.files is None:
         data = with_too_small(with_packing(data, model), model.context)
@@ -167,11 +166,11 @@ def with_usual_values(given: Given) -> Given:
         outer["momentum"] = 0.0
     if given.round.by != "steps":
         rules["grace"] = 0.0
+    if given.round.robust:
+        rules["allowance"] = 1
     if given.codec.kind.has_factors:
         codec["error_feedback"] = LOW_RANK_FEEDBACK
-    # A run that older nodes can join keeps the only density that they know.
-    protocol = max(given.protocol, lowest_version(given.fields))
-    if given.codec.kind.has_density and version_of("codec.density", NEW_DENSITY) <= protocol:
+    if given.codec.kind.has_density:
         codec["density"] = NEW_DENSITY
     if given.codec.kind.is_sparse:
         codec["error_feedback"] = SPARSE_FEEDBACK
@@ -184,8 +183,6 @@ def with_usual_values(given: Given) -> Given:
 def derived(given: Given, *, digest: bool = True) -> dict[str, Any]:
     """Return all tables of a :func:`pinned` draft that has its defaults. ``digest`` is that of :func:`complete`."""
     full = with_rules(given)
-    if given.protocol in (PROTOCOL, FILES_PROTOCOL):
-        full["protocol"] = max(given.protocol, protocol_needed(given), lowest_version(full))
     spec = spec_of(given.model)
     if given.codec.kind.has_factors and not given.codec.rank:
         full["codec"]["rank"] = max(min(LOW_RANK, largest_rank(_matrix_shapes(spec))), 1)
@@ -251,16 +248,11 @@ def budget_units(given: Given) -> int:
     return 0
 
 
-def protocol_needed(tables: Tables) -> int:
-    """Return the lowest protocol version that has every feature that the tables use."""
-    return FILES_PROTOCOL if tables.model.pins() or tables.data.is_sharded else PROTOCOL
-
-
 def with_packing(data: DataConfig, model: AnyModelConfig) -> DataConfig:
     """Return ``data`` with the packing that suits the model, so that all nodes use the same one."""
     if problem := packing_problem(data, model):
         raise ManifestError(problem)
-    if data.packing or not (data.is_sharded and data.examples):
+    if data.packing or not data.is_sharded:
         return data
     return data.model_copy(update={"packing": "best-fit" if can_isolate(model) else "single"})
 
@@ -348,20 +340,3 @@ def _progress(parameters: int) -> Iterator[None]:
     finally:
         done.set()
         thread.join()
-
-
-# --- The released forms of the steps above, on untyped tables
-
-
-def prepare(raw: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any], Tables]:
-    """Return the fields that a draft sets, a copy of them to complete, and its typed tables. No file is read."""
-    given = Given.read(raw)
-    given = given.with_defaults(inner=inner_defaults(given.model))
-    return spelled(raw), dict(given.fields), Tables(given.model, given.data, given.inner)
-
-
-def complete_rules(raw: Mapping[str, Any], full: dict[str, Any], tables: Tables) -> None:
-    """Add to ``full`` the defaults that need neither the model's files nor the data. ``raw`` has the given fields."""
-    given = Given.from_fields(full, keys_of(raw))
-    given = given.with_tables(data={**tables.data.to_table(), **full.get("data", {})})
-    full |= with_rules(with_usual_values(given))

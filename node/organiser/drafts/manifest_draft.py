@@ -1,7 +1,6 @@
 """Creates and reads drafts: unsigned manifests whose derived fields may be "auto".
 
-:mod:`.manifest_defaults` computes those fields, and :mod:`.manifest_verify` checks them. This module also exports
-the main names of both.
+:mod:`.manifest_defaults` computes those fields, and :mod:`.manifest_verify` checks them.
 """
 
 from __future__ import annotations
@@ -45,6 +44,7 @@ from .model_pins import MODEL_PINS
 from .scaling import inner_defaults, recipe, seats
 from .settings import as_tables
 from .stage_drafts import STAGE_FIELDS
+from .stored_drafts import as_current
 from .unused_settings import unused_settings, warn
 
 
@@ -211,6 +211,9 @@ def unusual(manifest: Manifest, fields: Collection[tuple[str, str]]) -> dict[tup
 def read_draft(path: str | os.PathLike[str], data: Paths | None = None, *, digest: bool = True) -> Manifest:
     """Read a manifest file and compute its "auto" values, if it has any.
 
+    The result has today's protocol. For a file of an earlier one it describes a new run, which
+    a signature in the file does not cover.
+
     Args:
         path: The manifest or draft.
         data: The location of the training data, which replaces the one in a draft.
@@ -222,8 +225,9 @@ def read_draft(path: str | os.PathLike[str], data: Paths | None = None, *, diges
         DataError: The training data of a draft cannot be read.
     """
     with naming(path):
-        raw = with_tickets(read_toml(read_manifest_file(path)))
-    if not automatic(raw):
+        written = with_tickets(read_toml(read_manifest_file(path)))
+        raw = as_current(written).tables
+    if raw == written and "protocol" in raw and not automatic(raw):
         return Manifest.load(path)
     raw = located_tables(raw, files_beside(Path(path)))
     if data is not None and isinstance(table := raw.get("data"), dict) and "path" in table:

@@ -13,6 +13,9 @@ from atoll.protocol.base.errors import ManifestError, ResourceError, StateError
 from atoll.protocol.base.private_files import restrict
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.manifest_file import AUTO, automatic, replace_draft_heading
+from atoll.protocol.rules.versions import RETIRED
+
+from .stored_drafts import DATA_PINS
 
 
 def filled_fields(raw: dict[str, Any], signed: Manifest) -> list[str]:
@@ -42,8 +45,9 @@ def with_values(text: str, manifest: Manifest) -> str:
     try:
         text = replace_draft_heading(text)
         document: Any = tomlkit.parse(re.sub(r" \(now [^()\n]*\)(?=\r?$)", "", text, flags=re.MULTILINE))
-        for name, key in automatic(document):
-            if key not in manifest.written()[name]:
+        retired = [tuple(field.split(".")) for field in RETIRED]
+        for name, key in (*automatic(document), *retired, *DATA_PINS):
+            if key in document.get(name, ()) and key not in manifest.written()[name]:
                 del document[name][key]  # The signed manifest omits this field.
         if _has_generated_layout(tomlkit.dumps(document), whole):
             return whole  # Only values were edited, so write the file afresh with aligned comments.

@@ -14,7 +14,6 @@ from atoll.node.models.table import validated
 from atoll.protocol.base.errors import DataError, ManifestError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.manifest_file import AUTO, automatic
-from atoll.protocol.rules.versions import FILES_PROTOCOL, PROTOCOL, lowest_version
 from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.wire.messages import NO_DIGEST
 
@@ -81,8 +80,6 @@ def _is_small(tables: Tables) -> bool:
 def _without_model(given: Given) -> dict[str, Any]:
     """Return the fields of a draft whose model files are not here. Each table is validated on its own."""
     full = with_rules(with_usual_values(given))
-    if full["protocol"] in (PROTOCOL, FILES_PROTOCOL):
-        full["protocol"] = max(FILES_PROTOCOL, lowest_version(full))
     if "name" not in full:
         raise ManifestError("name: missing; expected the name of the run")
     lacks_rank = given.codec.kind.has_factors and not given.codec.rank

@@ -18,7 +18,7 @@ from atoll.protocol.rules.manifest_file import AUTO
 from atoll.protocol.sync.file_list import local_paths, locate_text, parse_index, parse_text_list
 
 from .given import Tables
-from .manifest_defaults import DERIVED, PINNED, ROUNDS, initial_digest, packing_problem, protocol_needed
+from .manifest_defaults import DERIVED, PINNED, ROUNDS, initial_digest, packing_problem
 from .model_pins import check_model
 from .rehearsing import rehearsal_problem
 from .stage_drafts import stage_problems
@@ -41,8 +41,6 @@ def verify(manifest: Manifest, *, trial: bool = False, digest: bool = True) -> T
     model = spec_of(tables.model)
     parameters = model.parameters
     state, round_ = manifest.state, manifest.round
-    if manifest.protocol < (needed := protocol_needed(tables)):
-        problems.append(f"protocol = {manifest.protocol} lacks features that this manifest uses; set it to {needed}")
     problems += filter(None, [packing_problem(tables.data, tables.model), rehearsal_problem(tables)])
     if isinstance(tables.model, ModelConfig):
         preset = PRESETS[tables.model.preset]

@@ -19,7 +19,6 @@ from atoll.protocol.rules.manifest import Manifest
 
 from ..exports.model_export import RECORD_FILE, read_record
 from . import scaling
-from .protocol_limit import ProtocolLimit
 from .unused_settings import warn
 
 _ADAMW = ("adamw_lr", "beta1", "beta2", "weight_decay", "grad_clip")
@@ -43,8 +42,7 @@ def continued_settings(values: Mapping[str, Any], lr: float | None) -> dict[str,
     kept: dict[str, Any] = {}
     if isinstance(model.get("seed"), int):  # The same seed would begin with the samples that were trained already.
         kept["model.seed"] = (model["seed"] + 1) % 2**53
-    allows_template = ProtocolLimit.of(values).allows("data.examples") and values.get("data.examples", True)
-    if "chat_template" in data and allows_template and not os.path.isfile(path / RECORD_FILE):  # Exports contain it.
+    if "chat_template" in data and not os.path.isfile(path / RECORD_FILE):  # Exports contain it.
         kept["data.chat_template"] = data["chat_template"]
     if not {"optimizer", "batch"} <= inner.keys():
         if model and not {"inner.optimizer", "inner.batch"} <= values.keys():

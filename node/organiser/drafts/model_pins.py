@@ -45,7 +45,7 @@ _NEEDS_SAFETENSORS = (
 
 
 def new_model_settings(table: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields of protocol 4 that a new run of this ``[model]`` table gets. No weights are downloaded."""
+    """Return the further fields that a new run of this ``[model]`` table gets. No weights are downloaded."""
     if table.get("source") != "hf":
         return {}
     from atoll.node.models.huggingface.balancing import has_balancing_loss

@@ -26,7 +26,6 @@ from atoll.node.models.huggingface.lora import LoraSpec
 from atoll.node.models.staged import uncut
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.versions import lowest_version
 
 from ..exports.base_files import TOKENIZER_CONFIG, write_json
 from ..exports.licenses import with_licenses
@@ -45,9 +44,7 @@ _SIZED = [field for field in DERIVED if field[0] == "state" and field[1] != "chu
 
 def new_run(given: RunSettings, model: Mapping[str, Any], **options: Any) -> Manifest:
     """Like :meth:`RunSettings.manifest`, with the tokens and the trained rows that the chat template needs."""
-    table = with_markers(given, model)
-    if given.allows("model.license_hash"):
-        table = with_licenses(model, table)
+    table = with_licenses(model, with_markers(given, model))
     manifest = given.manifest(table, **options)
     tables = Tables.of(manifest.model_dump())
     config = tables.model
@@ -59,11 +56,11 @@ def new_run(given: RunSettings, model: Mapping[str, Any], **options: Any) -> Man
     tokens = _untrained(config, tables.data)
     if not tokens:
         return manifest
-    if not _may_train_rows(given, model) or config.init_from is not None:
+    if not _may_train_rows(model) or config.init_from is not None:
         if "head" not in str(config.lora_targets):
             warning = (
                 "the base has not learned the chat template's tokens, so this run may not learn to end its turns; "
-                "a new run of protocol 5 with the default lora_targets trains them"
+                "a new run with the default lora_targets trains them"
             )
             warn([warning])
         return manifest
@@ -71,7 +68,6 @@ def new_run(given: RunSettings, model: Mapping[str, Any], **options: Any) -> Man
     raw = manifest.model_dump(exclude={"owner", "signature"})
     raw = without(raw, [*_SIZED, ("stages", "parameters"), ("stages", "theta0")])
     raw["model"]["lora_tokens"] = ",".join(map(str, tokens))
-    raw["protocol"] = max(manifest.protocol, lowest_version(raw))
     return Manifest.from_dict(complete(raw, digest=options.get("digest", True)))
 
 
@@ -82,11 +78,11 @@ def with_markers(given: RunSettings, model: Mapping[str, Any]) -> dict[str, Any]
     is_builtin = "source" not in table
     has_tokenizer = "tokenizer" in table if is_builtin else table["source"] == "hf"
     is_new = has_tokenizer and not table.keys() & {"init_from", "tokenizer_hash"}
-    if template is None or not is_new or not _may_train_rows(given, table):
+    if template is None or not is_new or not _may_train_rows(table):
         return table
     from atoll.node.models.huggingface.hf_loading import embedding_names
 
-    data = pin_template(DataConfig(examples=True, chat_template=template))
+    data = pin_template(DataConfig(chat_template=template))
     pinned = dict(table)
     if not is_builtin:
         if "tokenizer" not in table:
@@ -126,11 +122,11 @@ def with_markers(given: RunSettings, model: Mapping[str, Any]) -> dict[str, Any]
     return extended
 
 
-def _may_train_rows(given: RunSettings, model: Mapping[str, Any]) -> bool:
-    """Return whether the run's protocol and its model let this module choose rows of the embedding to train."""
+def _may_train_rows(model: Mapping[str, Any]) -> bool:
+    """Return whether the ``[model]`` table lets this module choose rows of the embedding to train."""
     # peft cannot train rows of a table that has an adapter.
     is_adapted = re.search("embed|head|wte", str(model.get("lora_targets")))
-    return given.allows("model.lora_tokens") and "lora_tokens" not in model and not is_adapted
+    return "lora_tokens" not in model and not is_adapted
 
 
 def _sample(tokenizer: PretrainedTokenizer, data: DataConfig | None) -> str:

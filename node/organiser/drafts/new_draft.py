@@ -21,7 +21,6 @@ from atoll.protocol.rules.manifest import Manifest
 from . import fine_tuning, rehearsing
 from .data_checks import check_length
 from .given import Tables
-from .manifest_defaults import protocol_needed
 from .manifest_draft import draft
 from .manifest_edit import write_manifest
 from .model_turns import new_run
@@ -138,7 +137,7 @@ def make_draft(options: DraftOptions, name: str = "run") -> Draft:
         notes.add(survey_notes(surveys[-1]))
         notes.add(fine_tuning.manifest_notes(manifest, surveys[-1]))
     notes.add(data_notes)
-    if protocol_needed(tables) > 1:
+    if tables.model.pins() or tables.data.is_sharded:
         most_nodes = fine_tuning.most_nodes(manifest, surveys[-1] if surveys else None)
         notes.add(model_notes(manifest, tables, most_nodes))
     notes.add(data_use(manifest, peers=lanes))

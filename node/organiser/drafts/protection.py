@@ -6,9 +6,9 @@ from atoll.protocol.rules.manifest import Manifest
 
 
 def weak_quorum(manifest: Manifest) -> str | None:
-    """Return why the quorum of a run with robust merging and allowances cannot outvote anybody, or None."""
+    """Return why the quorum of a run with robust merging cannot outvote anybody, or None."""
     rules = manifest.round
-    if not rules.is_guarded:
+    if not rules.robust:
         return None
     if rules.contributors > 1:
         if 4 * rules.quorum > rules.nodes:  # A dishonest quarter of the planned nodes is no quorum.
@@ -22,8 +22,6 @@ def unchecked_speed(manifest: Manifest, speed: int) -> str | None:
     rules = manifest.round
     if speed <= 1 or not rules.robust:
         return None
-    if not rules.strict:
-        return f"without round.strict, a dishonest quarter with a speed of {speed} can make the run diverge"
     if not rules.nodes:
         return f"without round.nodes, a dishonest member with a speed of {speed} can make the averages far too long"
     return None

@@ -20,7 +20,6 @@ from atoll.protocol.base.errors import DataError, UsageError
 
 from . import scaling
 from .given import Tables
-from .protocol_limit import ProtocolLimit
 from .summaries import Notes
 
 KEY = "data.rehearsal"
@@ -152,10 +151,6 @@ def _learns_template(model: Mapping[str, object]) -> bool:
 
 
 def _settings_obstacle(values: Mapping[str, object]) -> str | None:
-    if obstacle := ProtocolLimit.of(values).obstacle(KEY):
-        return obstacle
-    if values.get("data.examples") is False:
-        return "it needs data.examples"
     if not values.keys() & {"data.path", "data.source"} or values.get("data.path") == ["stdlib"]:
         return "it needs --data"
     return None

@@ -5,7 +5,6 @@ Both become values by key before anything is derived from them, so a setting has
 
 from __future__ import annotations
 
-import contextlib
 import math
 import os
 from collections.abc import Iterable, Mapping
@@ -13,29 +12,25 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from atoll.node.data.pinning import absolute, as_list, data_table, has_revised_files
+from atoll.node.data.pinning import absolute, as_list, data_table
 from atoll.node.data.sources import split_weights
-from atoll.protocol.base.errors import DataError, UsageError
+from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.toml_writer import toml_value
-from atoll.protocol.codecs import has_density
-from atoll.protocol.codecs.sparse import NEW_DENSITY
 from atoll.protocol.rules.field_marks import NewRuns, marked
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.file_list import split_paths
 
 from . import admission
 from .data_checks import with_affordable_mixing
-from .flags import DATA_FLAGS, EXAMPLE_FLAGS, FLAG_OF, FLAGS, MODEL_FLAGS
+from .flags import DATA_FLAGS, FLAG_OF, FLAGS, MODEL_FLAGS
 from .manifest_draft import build_manifest, rate_key, reads_bytes
 from .manifest_verify import verify
 from .model_choice import ModelChoice
 from .model_continued import continued_settings
 from .model_pins import new_model_settings, with_padded_vocabulary
-from .protocol_limit import ProtocolLimit
 from .scaling import swarm_settings
 from .settings import EVERY, NEW_RUN, REHEARSAL, as_tables, choices_of, read_settings, read_value
 from .spellings import as_choice
-from .stage_drafts import check_cuttable
 from .unused_settings import warn
 
 NAMED_DATA = ("stdlib", "private")
@@ -46,11 +41,9 @@ WITH_ROBUST = tuple(key for key, new in marked(Manifest, NewRuns) if new.needs_r
 MERGE_RULE = ("merge", "mix", "eager")
 """The fields of ``[round]`` that are valid only with an overlap."""
 _PATHS = ("data.path", "data.val_path")
-_EXAMPLE_KEYS = (*EXAMPLE_FLAGS.values(), "data.examples", "data.packing", "data.overlong")
-READING_KEYS = ("data.examples", "data.reader", "data.sampling", "data.converters")
-"""The settings that give the rules by which data is read and split."""
-_RESOLVED = {*MODEL_FLAGS.values(), *DATA_FLAGS.values(), *READING_KEYS, "protocol"}
-"""The keys that are interpreted instead of copied: a path becomes absolute, and the protocol is a limit."""
+READING_KEYS = ()  # TEMPORARY
+_RESOLVED = {*MODEL_FLAGS.values(), *DATA_FLAGS.values()}
+"""The keys that are interpreted instead of copied. For example, a path becomes absolute."""
 
 
 @dataclass(frozen=True)
@@ -107,7 +100,8 @@ class RunSettings:
                 raise UsageError(f"{FLAG_OF.get(key, '--data')} and --set give {key} different values; leave out one")
         if "model.cuts" in values:
             values.setdefault("stages.count", values["model.cuts"].count(",") + 2)
-        ProtocolLimit.of(values).check()
+        if values.get("round.allowance") == 0 and values.get("round.robust", True):
+            raise UsageError("round.robust needs round.allowance of at least 1; leave it out, or turn off round.robust")
         # A folder of that name is a tokenizer like any other.
         wants_bytes = values.get("model.tokenizer") == BYTES and not os.path.isdir(BYTES)
         if wants_bytes:
@@ -142,47 +136,32 @@ class RunSettings:
         return replace(self, values={**defaults, **self.values})
 
     def private_by_default(self) -> RunSettings:
-        """Return the settings of a run by link, unless these say who may join. Raises :class:`UsageError`."""
+        """Return the settings of a run by link, unless these say who may join."""
         if admission.KEY in self.values:
             return self
-        if not self.allows(admission.KEY, "ticket"):
-            raise UsageError(
-                f"a run of protocol {self.limit.version} cannot be private; leave out that limit for a run with a "
-                "private link, or give --admit open to let anybody join"
-            )
         return replace(self.with_defaults({admission.KEY: "ticket"}), has_link=True)
-
-    @property
-    def limit(self) -> ProtocolLimit:
-        return ProtocolLimit.of(self.values, self.assigned)
-
-    def allows(self, key: str, value: object = True) -> bool:
-        """Return whether the limit on the protocol version, if any, permits a field, or this value of it."""
-        return self.limit.allows(key, value)
 
     def with_new_features(self, peers: int | None = None) -> RunSettings:
         """Return these settings :meth:`with_features` and :meth:`with_group` for so many ``peers``."""
         return self.with_features().with_group(peers)
 
     def with_features(self) -> RunSettings:
-        """Return these settings with the features of new runs that they and the protocol limit do not rule out."""
+        """Return these settings with the features of new runs that they do not rule out."""
         features = dict(NEW_RUN)
         if self.values.get("outer.optimizer") == "delayed-nesterov":  # It has its own rule for groups.
             features["outer.group_scaling"] = False
         if not self.values.get("round.robust", True):
             features = {key: value for key, value in features.items() if key not in WITH_ROBUST}
-        return self.with_defaults(self.limit.allowed(features))
+        return self.with_defaults(features)
 
-    def with_group(self, peers: int | None, *, may_divide: bool = True) -> RunSettings:
+    def with_group(self, peers: int | None) -> RunSettings:
         """Return these settings with the batch of all nodes and the quorum for ``peers`` nodes, or lanes."""
-        has_allowance = self.values.get("round.allowance", self.allows("round.allowance"))
         found = swarm_settings(
             peers,
             nodes=self.values.get("round.nodes"),
             quorum=self.values.get("round.quorum"),
             max_group=self.values.get("round.max_group"),
-            is_guarded=bool(self.values.get("round.robust") and has_allowance),
-            may_divide=may_divide and self.allows("round.nodes"),
+            is_robust=bool(self.values.get("round.robust")),
         )
         return self.with_defaults({f"round.{key}": value for key, value in found.items()})
 
@@ -211,49 +190,41 @@ class RunSettings:
         given = as_tables(self.without(*_RESOLVED).values).get("model", {})
         # A checkpoint's fields replace a flag, but not a --set.
         table = given | self.model.table() | {key: given[key] for key in given if f"model.{key}" in self.assigned}
-        # The fields that describe a Hugging Face model all came with the same version.
-        return new_model_settings(table) | table if self.allows("model.multimodal") else table
+        return new_model_settings(table) | table
 
     def manifest(self, model: Mapping[str, Any], **options: Any) -> Manifest:
         """Return the manifest for a ``[model]`` table. ``options`` are those of :func:`.build_manifest`."""
         raw = as_tables(self.without_merge_rule().without(*_RESOLVED).values)
-        raw |= {"model": model, "data": self.data_table(is_bytes=reads_bytes(model))}
-        if self.limit.pads_vocabulary:
-            raw["model"] = with_padded_vocabulary(model)
+        raw["data"] = self.data_table(is_bytes=reads_bytes(model))
+        raw["model"] = with_padded_vocabulary(model)
         raw["stages"] = self.model.stages_table() | raw.get("stages", {})
         if self.lr is not None:
             key = rate_key(model, raw.setdefault("inner", {}))
             if raw["inner"].setdefault(key, self.lr) != self.lr:
                 raise UsageError(f"--lr and --set give inner.{key} different values; leave out one of them")
         if self.values.get("access.admit") == "earned":
-            self.limit.require("audit.remove", "--admit earned")
             raw.setdefault("audit", {}).setdefault("remove", True)
-        if has_density(self.values.get("codec.name")) and self.allows("codec.density"):
-            raw["codec"].setdefault("density", NEW_DENSITY)
-        if raw["stages"].get("count", 1) != 1 and not self.allows("model.layer_hashes"):
-            check_cuttable(model, is_protocol_3=True)
         if (options.get("tokens") or options.get("epochs")) and "round.by" not in self.values:
             raw.get("budget", {}).pop("by", None)  # It needs rounds by tokens. `counting_tokens` sets both.
         manifest = self.counting_tokens(build_manifest(raw, **options))
         manifest = self.with_merge_rule(with_affordable_mixing(manifest, options.get("peers")))
-        return self.limit.apply(self._with_removal(manifest), self._spelled)
+        return self._with_removal(manifest)
 
     def _with_removal(self, manifest: Manifest) -> Manifest:
         """Return ``manifest`` with the permission to remove members that fail audits, if it can ever be audited."""
         if manifest.audit_obstacle and manifest.audit.remove:
             raise UsageError(f"a run with {manifest.audit_obstacle} cannot be audited; leave out audit.remove")
-        is_possible = manifest.is_steerable and not manifest.audit_obstacle and self.allows("audit.remove")
-        if not is_possible or "audit.remove" in self.values:
+        if manifest.audit_obstacle or "audit.remove" in self.values:
             return manifest
         return manifest.replace(audit={"remove": True})
 
     def counting_tokens(self, manifest: Manifest) -> Manifest:
         """Return ``manifest`` with the features that build on counted tokens, unless they are ruled out."""
         rules = manifest.round
-        if not (rules.by == "tokens" and rules.nodes and self.allows("budget.by", "tokens")):
+        if not (rules.by == "tokens" and rules.nodes):
             return manifest
         manifest = manifest.replace(budget={"by": self.values.get("budget.by", "tokens")})
-        if manifest.budget.by == "tokens" and self.allows("round.reclaim"):
+        if manifest.budget.by == "tokens":
             manifest = manifest.replace(round={"reclaim": self.values.get("round.reclaim", True)})
         if not manifest.is_elastic or "round.overlap" in self.values:
             return manifest
@@ -296,17 +267,8 @@ class RunSettings:
         if "weights" in further and {*self.data, *self.values.get("data.path", ())} & {*NAMED_DATA}:
             raise UsageError("weights are for folders, files and Hub data sets; stdlib and private cannot be mixed")
         table = data_table(self.data, val_data, text_field, is_bytes=is_bytes and not is_sharded, further=further)
-        if is_bytes and table["source"] in ("stdlib", "text") and not self.values.keys() & _EXAMPLE_KEYS:
-            further.pop("examples", None)  # It changes nothing, and would keep older nodes out.
-        if table["source"] in ("stdlib", "text") and "data.reader" not in self.assigned:
-            further.pop("reader", None)
-        if is_bytes and table["source"] == "stdlib":  # It has no BOS, and many of its files are held out anyway.
-            further.pop("sampling", None)
+        if is_bytes and table["source"] == "stdlib":
             further.pop("mix_mb", None)
-        elif table["source"] == "stdlib" and further.get("sampling") == 3:
-            further["sampling"] = 2
-        if table["source"] == "stdlib":
-            further.pop("converters", None)
         if further.get("source", table["source"]) != table["source"]:
             raise UsageError(
                 f"data.source = {further['source']} does not suit {', '.join(self.data)}, whose source is "
@@ -314,18 +276,9 @@ class RunSettings:
             )
         return table | further
 
-    def _has_revised_files(self) -> bool:
-        """Return whether the newest converters matter to this data. Any other run stays open to older nodes."""
-        paths = [path for path in self.data if path not in NAMED_DATA]
-        paths += absolute(self.values.get("data.val_path"))
-        with contextlib.suppress(DataError):  # Reading the data reports that, after any mistake in the settings.
-            return has_revised_files(paths)
-        return False
-
     def data_fields(self) -> dict[str, Any]:
-        """Return the fields of ``[data]`` that do not depend on the files. Examples are whole unless ruled out.
+        """Return the fields of ``[data]`` that do not depend on the files.
 
         ``data.rehearsal`` is left to :mod:`.rehearsing`, which needs the size of the data.
         """
-        fields = as_tables(self.without(*_PATHS, "data.text_field", REHEARSAL).values).get("data", {})
-        return fields
+        return as_tables(self.without(*_PATHS, "data.text_field", REHEARSAL).values).get("data", {})

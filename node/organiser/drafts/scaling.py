@@ -29,7 +29,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.tables.values import Scalar
 from atoll.protocol.wire.messages import MAX_MEMBERS
 
-from .given import Given, keys_of
+from .given import Given
 
 TOKENS_PER_PARAMETER = 20
 """The compute-optimal token budget (arXiv:2203.15556). It stands in for a budget that is not given."""
@@ -106,7 +106,7 @@ TUNING_EPOCHS = 3.0
 TUNING_STEPS, MAX_TUNING_EPOCHS = 140, 10
 """Few examples get further epochs to make so many steps of the usual size, up to this limit."""
 FULL = 0.9
-"""From this share of real tokens on, padding is ignored. Recording it as ``data.fill`` would keep older nodes out."""
+"""From this share of real tokens on, padding is ignored. A run then has no ``data.fill``."""
 CONTINUED_RATE = 3e-4
 """AdamW's peak rate for a built-in model that has been trained, and the highest with which it goes on to examples."""
 REHEARSAL = 0.1
@@ -439,8 +439,7 @@ def swarm_settings(
     nodes: int | None,
     quorum: int | None,
     max_group: int | None,
-    is_guarded: bool,
-    may_divide: bool,
+    is_robust: bool,
 ) -> dict[str, int]:
     """Return the ``[round]`` fields of a new run that follow from the expected peers.
 
@@ -449,9 +448,9 @@ def swarm_settings(
     usual = Manifest.SUGGESTED["round"]
     peers = nodes or peers
     planned = peers or (usual["quorum"] if quorum is None else quorum)
-    is_divided = may_divide and nodes != 0 and planned <= (max_group or MAX_MEMBERS // 2)
+    is_divided = nodes != 0 and planned <= (max_group or MAX_MEMBERS // 2)
     found = {"nodes": planned} if is_divided else {}
-    if peers and is_guarded:
+    if peers and is_robust:
         group = max_group or (MAX_MEMBERS if is_divided else usual["max_group"])
         found["quorum"] = default_quorum(peers, group, is_divided=is_divided)
     return found
@@ -665,13 +664,6 @@ def _own_values(given: Given) -> dict[str, float]:
         "outer.momentum": given.outer.momentum,
     }
     return {key: value for key, value in values.items() if given.has(key)}
-
-
-def scaled_settings(
-    shape: ModelShape, manifest: Mapping[str, object], given: Mapping[str, object], tokens: int | None, peers: int
-) -> dict[str, dict[str, Scalar]]:
-    """Return the :func:`recipe` for the tables of a manifest, of which its author has set those in ``given``."""
-    return recipe(shape, Given.from_fields(manifest, keys_of(given)), tokens, peers)
 
 
 def _typed(model: AnyModelConfig | Mapping[str, object]) -> AnyModelConfig:

@@ -25,6 +25,7 @@ from atoll.protocol.rules.field_marks import NewRuns, marked
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.manifest_file import AUTO
 from atoll.protocol.rules.tables.values import SECONDS
+from atoll.protocol.rules.versions import RETIRED
 
 from . import admission
 from .manifest_defaults import DERIVED, PINNED
@@ -46,6 +47,8 @@ _OF_OWN_MODULES = {"state.buffers", "state.exact"}
 _OF_SIGNING = {"owner", "signature", "data.fill", *_OF_OWN_MODULES}
 COMPUTED = {key for key in _FOLLOWING if not key.startswith(_OVERRIDABLE)} | _OF_SIGNING
 """The keys whose only right value is the one that signing computes."""
+REMOVED = ("protocol", *RETIRED)
+"""The keys with which earlier releases let an organiser choose among old and new rules."""
 NEW_RUN = {key: new.value for key, new in marked(Manifest, NewRuns)}
 """The features that a new manifest turns on, although a file that omits them has them off."""
 EVERY = "round.every"
@@ -65,7 +68,7 @@ def read_settings(words: Iterable[str], current: Mapping[str, Any] | None = None
         current: Values that are already known, by key. They decide the unit of :data:`EVERY`.
 
     Raises:
-        UsageError: A key is unknown, computed or has two values, or a value does not suit its field.
+        UsageError: A key is unknown, removed, computed or has two values, or a value does not suit its field.
     """
     pairs = []
     for key, equals, text in (word.partition("=") for word in words):
@@ -151,8 +154,19 @@ def default_of(key: str) -> str:
     return value if isinstance(value, str) else toml_value(value) if isinstance(value, int | float | list) else ""
 
 
+def refuse_removed(keys: Iterable[str]) -> None:
+    """Raise :class:`UsageError` if one of the keys is :data:`REMOVED`."""
+    for key in keys:
+        if key in REMOVED:
+            raise UsageError(
+                f"the setting {key} no longer exists, because every run has the newest rules; leave it out"
+            )
+
+
 def _known_key(typed: str) -> str:
-    key, keys = typed.strip().lower().replace("-", "_"), manifest_fields()
+    key = typed.strip().lower().replace("-", "_")
+    refuse_removed([key])
+    keys = [other for other in manifest_fields() if other not in REMOVED]
     if key in COMPUTED:
         raise UsageError(f"{key} is computed by `atoll manifest sign` and cannot be set; leave it out")
     if key in keys:

@@ -18,7 +18,7 @@ from atoll.protocol.sync.file_list import split_paths
 from atoll.protocol.sync.files import files_beside
 from atoll.protocol.sync.locations import located_tables, with_aliases
 from atoll.protocol.watch.link_files import PreparedLink
-from atoll.protocol.wire.identity import load_or_create_identity
+from atoll.protocol.wire.identity import Ed25519Signer, load_or_create_identity
 
 from .admission import asks_for_link, check_chosen, with_tickets
 from .fine_tuning import most_nodes
@@ -28,6 +28,7 @@ from .manifest_edit import filled_fields, with_values, write_manifest
 from .manifest_verify import anew, data_here, verify
 from .model_pins import check_step
 from .stage_drafts import untying_notice
+from .stored_drafts import as_current, signed_outdated, upgrade_note
 from .summaries import Notes, data_line, data_use, model_notes, survey_notes
 from .unused_settings import unused_settings
 
@@ -45,12 +46,15 @@ class Signed(NamedTuple):
 def sign_draft(file: Path, key: Path, amend: Callable[[Manifest], Manifest] = lambda manifest: manifest) -> Signed:
     """Complete and sign ``file`` in place. A missing ``key`` is created. Raises :class:`AtollError`.
 
-    ``amend`` adds what depends on the complete manifest.
+    ``amend`` adds what depends on the complete manifest. A signed manifest of an earlier protocol is left as it is,
+    because today's rules would give it another run id.
     """
     with naming(file), looking_in(files_beside(file)):
         text = read_manifest_file(file)
         written = located_tables(read_toml(text), files_beside(file))
-        raw = with_tickets(written)
+        if outdated := signed_outdated(file, written):
+            return _already_signed(file, outdated, key)
+        raw, upgrade_notes = as_current(with_tickets(written))
         if not raw.get("signature"):
             check_chosen(file, text)
         folders = _data_paths(raw)
@@ -66,17 +70,7 @@ def sign_draft(file: Path, key: Path, amend: Callable[[Manifest], Manifest] = la
         if difference is not None and any(map(os.path.exists, folders)):
             raise ManifestError(f"{difference}; to use the files that are there now, {anew(unsigned, 'data')}")
     is_key_new = not os.path.lexists(key)
-    if is_key_new and raw.get("owner") not in (None, ""):
-        raise UsageError(
-            f"{file} belongs to {raw['owner']}, and there is no key in {key}; use the owner's key, or set "
-            'owner = "" to make a new run from it'
-        )
-    owner = load_or_create_identity(key)
-    if raw.get("owner") not in (None, "", owner.peer_id):
-        raise UsageError(
-            f"{file} belongs to {raw['owner']}, and {key} is the key of {owner.peer_id}; use the owner's key, or set "
-            'owner = "" to make a new run from it'
-        )
+    owner = _owner_identity(file, raw.get("owner"), key)
     # A manifest that was signed with its paths keeps its run id until it is edited.
     is_unchanged = unsigned.sign(owner).signature == raw.get("signature")
     public = unsigned if is_unchanged else with_aliases(unsigned, owner, files_beside(file))
@@ -87,7 +81,9 @@ def sign_draft(file: Path, key: Path, amend: Callable[[Manifest], Manifest] = la
     pinning.publish(tables.data, files_beside(file))
     write_manifest(file, with_values(text.decode(), signed), signed)
     filled = filled_fields(raw, signed.replace(data=unsigned.data, model=unsigned.model))
-    notes = Notes([f"filled in {', '.join(filled)}"] if filled else [])
+    notes = Notes.caution(*upgrade_notes)
+    if filled:
+        notes.lines.append(f"filled in {', '.join(filled)}")
     notes.add(model_notes(signed, tables, most_nodes(signed, surveys[-1] if surveys else None)))
     notes.lines.append(data_line(tables))
     if surveys:
@@ -112,6 +108,29 @@ def sign_draft(file: Path, key: Path, amend: Callable[[Manifest], Manifest] = la
     had_link = bool(raw.get("signature")) and PreparedLink(files_beside(file)).exists
     has_link = signed.access.admit == "ticket" and (asks_for_link(written) or had_link)
     return Signed(signed, is_key_new, notes, has_link)
+
+
+def _owner_identity(file: Path, owner_id: str | None, key: Path) -> Ed25519Signer:
+    """Load ``key``, or create it if the file names no owner. Raises :class:`UsageError` if it is not the owner's."""
+    if owner_id and not os.path.lexists(key):
+        raise UsageError(
+            f"{file} belongs to {owner_id}, and there is no key in {key}; use the owner's key, or set "
+            'owner = "" to make a new run from it'
+        )
+    owner = load_or_create_identity(key)
+    if owner_id and owner_id != owner.peer_id:
+        raise UsageError(
+            f"{file} belongs to {owner_id}, and {key} is the key of {owner.peer_id}; use the owner's key, or set "
+            'owner = "" to make a new run from it'
+        )
+    return owner
+
+
+def _already_signed(file: Path, outdated: Manifest, key: Path) -> Signed:
+    _owner_identity(file, outdated.owner, key)
+    line = f"{file} is signed already, and stays as it is: run id {outdated.run_id.hex()}"
+    has_link = outdated.access.admit == "ticket" and PreparedLink(files_beside(file)).exists
+    return Signed(outdated, False, Notes([line], [f"{file}: {upgrade_note(outdated)}"]), has_link)
 
 
 def has_digest(raw: Mapping[str, Any]) -> bool:

@@ -21,7 +21,6 @@ from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.stages import MAX_FRAME_VALUES, initial_digest_of
-from atoll.protocol.rules.versions import NEWEST_PROTOCOL, lowest_version, version_of
 from atoll.protocol.wire.messages import NO_DIGEST
 
 from .model_pins import check_model, pin_layers, pin_model, pin_model_config, pin_without_weights
@@ -37,35 +36,28 @@ STAGE_FIELDS = (
 """The fields that follow from the number of stages and the model."""
 IN_FLIGHT_PER_STAGE = 3
 """The default number of micro-batches in a lane, per stage. It hides a delay per hop of one micro-batch's compute."""
-LAYERS_PROTOCOL = version_of("model.layer_hashes")
-"""The protocol version from which the stages of a Hugging Face model fetch their own layers."""
-_BY_LAYER = range(LAYERS_PROTOCOL, NEWEST_PROTOCOL + 1)
 _OWN_KEYS = ("cuts", "stage_hashes", "layer_hashes", "bottleneck", "init_from")
 
 Digest = Callable[[AnyModelConfig, ChunkLayout], str]
 
 
-def cut_model(table: Mapping[str, Any], count: int, draft: Mapping[str, Any] | None = None) -> dict[str, Any]:
+def cut_model(table: Mapping[str, Any], count: int) -> dict[str, Any]:
     """Return a pinned ``[model]`` table with its cuts. Initial weights that come from files are pinned by stage.
-
-    Args:
-        table: The ``[model]`` table.
-        count: The number of stages.
-        draft: All tables. If they allow protocol 3, and the model does too, pretrained weights are stored in float32.
 
     Raises:
         ManifestError: The model cannot be cut into that many stages.
     """
     if "cuts" in table and not read_model_table(table).unpinned():
         return dict(table)
-    whole, draft = {key: value for key, value in table.items() if key not in _OWN_KEYS}, draft or {}
+    whole = {key: value for key, value in table.items() if key not in _OWN_KEYS}
     is_by_layer = False
     if whole.get("source") == "hf":  # Refuse the architecture before its weights are downloaded.
         pin_model_config(whole)
-        is_needed = check_cuttable(whole, is_protocol_3=draft.get("protocol") == 3) or "layer_hashes" in table
-        is_allowed = lowest_version(draft) >= LAYERS_PROTOCOL or draft.get("protocol") in _BY_LAYER
+        config = read_model_table(whole)
+        assert isinstance(config, HFModelConfig)
+        check_family(config)
         has_weights = "stage_hashes" in table or {"init_from", "weights_hash"} <= table.keys()
-        is_by_layer = is_needed or (is_allowed and not has_weights)
+        is_by_layer = "layer_hashes" in table or not has_weights or beyond_protocol_3(config) is not None
     if is_by_layer and not whole.get("from_scratch"):
         pin_without_weights(whole)
     else:
@@ -85,27 +77,6 @@ def cut_model(table: Mapping[str, Any], count: int, draft: Mapping[str, Any] | N
         cut["stage_hashes"] = ",".join(_store_stages(spec, cut.get("init_from")))
     check_model(read_model_table(cut))
     return cut
-
-
-def check_cuttable(table: Mapping[str, Any], *, is_protocol_3: bool) -> bool:
-    """Return whether the stages of a ``[model]`` table need protocol 4. No weights are downloaded.
-
-    Raises:
-        ManifestError: The model cannot be cut at all, or not in a run that ``is_protocol_3``.
-    """
-    if table.get("source") != "hf":
-        return False
-    pinned = dict(table)
-    if "config_hash" not in pinned:
-        pin_model_config(pinned)
-    config = read_model_table(pinned)
-    assert isinstance(config, HFModelConfig)
-    check_family(config)
-    if (feature := beyond_protocol_3(config)) and is_protocol_3:
-        raise ManifestError(
-            f"{feature} with stages needs protocol {LAYERS_PROTOCOL}; allow that, or leave out --stages"
-        )
-    return feature is not None
 
 
 def _staged(table: Mapping[str, Any]) -> StagedSpec:

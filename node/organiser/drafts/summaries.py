@@ -105,7 +105,7 @@ def data_line(tables: Tables) -> str:
 
 
 def data_use(manifest: Manifest, file: Path | None = None, peers: int | None = None) -> Notes:
-    """Return the epochs of a run with ``peers`` nodes, and warnings about too many and about wrongly trained tokens."""
+    """Return the epochs of a run with ``peers`` nodes, and warnings about them and about its data."""
     from atoll.node.models.files import looking_in
     from atoll.protocol.sync.files import files_beside
 

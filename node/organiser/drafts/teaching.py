@@ -26,7 +26,7 @@ def document_warnings(
 ) -> list[str]:
     """Warn if a chat model is given only plain text. ``tokenizer`` is the folder of the run's."""
     is_tuned = isinstance(model, HFModelConfig) and not model.from_scratch
-    if not is_tuned or not data.examples or survey is None or not survey.is_plain_text:
+    if not is_tuned or survey is None or not survey.is_plain_text:
         return []
     from atoll.node.training.generate import is_chat_model
 
@@ -51,8 +51,6 @@ def system_prompt_notes(data: DataConfig, survey: Survey | None) -> Notes:
         return Notes()
     if len(shared) > MAX_SYSTEM_PROMPT:
         reason = "is too long to record"
-    elif not data.spares_files:
-        reason = "is recorded only with data.sampling = 3"
     elif secret := secret_in(shared):
         reason = f"holds {secret}, and is not recorded"
     else:

@@ -45,7 +45,7 @@ def with_tokenizer(given: RunSettings) -> tuple[RunSettings, Notes]:
         return given, Notes(["tokenizer: none, so each token is one byte"])
     if not _is_undecided(given):
         return given, Notes()
-    if given.data[0] in NAMED_DATA or not given.limit.allows_files:
+    if given.data[0] in NAMED_DATA:
         return given, Notes.caution(BYTES_NOTE)
     if _is_tokenised(given):
         # Another tokenizer would accept many of the ids, and the export would then decode them to other words.
@@ -57,7 +57,7 @@ def with_tokenizer(given: RunSettings) -> tuple[RunSettings, Notes]:
 def takes_subwords(given: RunSettings) -> bool:
     """Return whether ``plan`` and ``host`` give a model :data:`TOKENIZER`, unless its data holds token ids."""
     is_named = bool(given.values.keys() & {"data.path", "data.source"}) and given.data[0] in NAMED_DATA
-    return _is_undecided(given) and not is_named and given.limit.allows_files
+    return _is_undecided(given) and not is_named
 
 
 def before_data(given: RunSettings, *, is_drafted: bool) -> tuple[RunSettings, Notes]:
@@ -107,7 +107,7 @@ def _local_copy() -> Path:
     try:
         sizes = list_files(TOKENIZER, REVISION, "tokenizer").sizes
     except NetworkError:
-        if folder.is_dir() and complete.exists() and complete.stat().st_size == 0:  # 0.7.0 has noted no digest.
+        if folder.is_dir() and complete.exists() and complete.stat().st_size == 0:  # 0.7.0 cached it with no digest.
             return folder
         raise
     wanted = {name: sizes[name] for name in files.select("tokenizer", sizes)}

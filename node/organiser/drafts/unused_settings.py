@@ -11,7 +11,6 @@ from collections.abc import Iterable
 from atoll.node.models.config import InnerConfig, read_model_table
 from atoll.node.models.data_config import DataConfig
 from atoll.node.monitor.command_warnings import print_warning
-from atoll.protocol.base.printable import is_too_new
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.rules.manifest import Manifest
 
@@ -20,10 +19,7 @@ from .scaling import muon_rate, usual_rate
 
 
 def unused_settings(manifest: Manifest) -> list[str]:
-    """Return one message for each setting of ``manifest`` that has no effect, or none on a mixture's experts.
-
-    A name that older releases refuse gets one too.
-    """
+    """Return one message for each setting of ``manifest`` that has no effect, or none on a mixture's experts."""
     inner, default = InnerConfig.from_table(manifest.inner), InnerConfig()
     found = []
     reason = f'has no effect with optimizer = "{inner.optimizer}"'
@@ -42,12 +38,8 @@ def unused_settings(manifest: Manifest) -> list[str]:
         found.append(f'inner.decay = "{inner.decay}" has no effect with final_lr = 1; lower final_lr, or remove decay')
     if manifest.outer.group_scaling and manifest.outer.optimizer == "delayed-nesterov":
         found.append('outer.group_scaling has no effect with optimizer = "delayed-nesterov"; remove one of them')
-    if not manifest.round.robust:
-        found += [
-            f"round.{key} has no effect without round.robust; turn that on, or set round.{key} = {off}"
-            for key, off in (("check", "false"), ("allowance", "0"))
-            if getattr(manifest.round, key)
-        ]
+    if manifest.round.allowance and not manifest.round.robust:
+        found.append("round.allowance has no effect without round.robust; turn that on, or set round.allowance = 0")
     if unused := unused_speed(manifest, manifest.round.allowance):
         found.append(unused)
     codec = manifest.codec
@@ -63,25 +55,13 @@ def unused_settings(manifest: Manifest) -> list[str]:
             for key, value in (("path", data.path), ("val_path", data.val_path))
             if value is not None
         ]
-    if data.examples and data.packing is None:
+    if data.packing is None:
         found += [
             f"data.{key} has no effect on plain text, of which every token is trained; remove it"
             for key, value in (("loss_on", data.loss_on), ("overlong", data.overlong))
             if value is not None
         ]
-        if data.hold_out is False and not data.spares_files:
-            found.append("data.hold_out is for examples, and part of a long text is held out anyway; use --val-data")
-    return found + expert_warnings(manifest) + _name_warnings(manifest.name)
-
-
-def _name_warnings(name: str) -> list[str]:
-    too_new = next(filter(is_too_new, name), None)
-    if too_new is None:
-        return []
-    return [
-        f"the run's name has {too_new} (U+{ord(too_new):04X}), for which atoll 0.7.0 and earlier refuse the run on "
-        "Python 3.11; choose another name if volunteers may have such a release"
-    ]
+    return found + expert_warnings(manifest)
 
 
 def warn(messages: Iterable[str], where: object = None) -> None:
@@ -94,9 +74,9 @@ def warn(messages: Iterable[str], where: object = None) -> None:
 def unused_speed(manifest: Manifest, speed: int) -> str | None:
     """Return why granting ``speed`` would do less than the organiser expects, or None."""
     rules = manifest.round
-    if speed <= 1 or not (rules.robust and rules.strict and rules.average == "radial"):
+    if speed <= 1 or not (rules.robust and rules.average == "radial"):
         return None
     return (
         f'a speed of {speed} does not raise the weight of an update\'s direction with round.average = "radial"; '
-        'use "mean", or set round.strict = false if you trust all members'
+        'use "mean" instead'
     )

@@ -10,9 +10,8 @@ from atoll.node.organiser.drafts import scaling
 from atoll.protocol.codecs import DENSITIES, get_codec, has_density
 from atoll.protocol.codecs.sparse import KEPT, STRETCH, with_density
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.versions import lowest_version
 
-from ..formats import dense_codecs
+from ..formats import DENSE
 from ..search import FRAGMENTS, MAX_INNER_STEPS
 from .seats import Seats
 
@@ -101,15 +100,12 @@ def _rank(name: str) -> int:
 def _codecs(manifest: Manifest) -> list[tuple[str, int]]:
     """Return pairs of a codec and its density, beginning with the current one."""
     now = Choice.of(manifest)
-    codecs = [(now.codec, now.density), *((name, KEPT) for name in dense_codecs(manifest.protocol))]
+    codecs = [(now.codec, now.density), *((name, KEPT) for name in DENSE)]
     state = manifest.state
     # A codec would erase buffers that are not exact, and gains less than forecast if much is sent as float32 anyway.
     if (state.buffers and not state.exact) or state.exact > NEGLIGIBLE_EXACT * state.parameters:
         return codecs[:1]
-    for density in DENSITIES:
-        # The nodes of an older run may not know the higher densities.
-        if lowest_version({"codec": {"density": density}}) <= manifest.first.protocol:
-            codecs.append(("sparse", density))
+    codecs += [("sparse", density) for density in DENSITIES]
     return list(dict.fromkeys(codecs))
 
 

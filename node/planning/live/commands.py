@@ -30,7 +30,7 @@ from atoll.protocol.base.errors import AtollError, NetworkError, UsageError
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.base.units import several
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.phases import Phase
+from atoll.protocol.rules.phases import UPGRADE_ADVICE, Phase
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import load_identity
 
@@ -97,7 +97,7 @@ async def plan_live(
     if tuning is not None and is_brief:
         verdict.lines = report.overview(tuning, verdict.phase)
     if tuning is not None and tuning.values:
-        verdict.lines += _how_to_apply(verdict.phase.manifest, goal)
+        verdict.lines += _how_to_apply(goal)
     return verdict
 
 
@@ -128,6 +128,9 @@ async def examine(
     phase = snapshot.phase
     if phase is None:
         raise NetworkError("no peer has told the run's settings; check that the bootstrap peer is up")
+    if phase.needs_upgrade:
+        line = f"Nothing can be advised now, because {UPGRADE_ADVICE}."
+        return Verdict(phase, [line], report.no_advice(line)), None
     _check(phase.manifest)
     try:
         survey = trusted_survey(snapshot, client.wall(), has_key=client.key is not None)
@@ -282,8 +285,6 @@ async def _epoch_reader(client: RunClient, survey: Survey, folder: Path, goal: G
     return epoch_tokens
 
 
-def _how_to_apply(manifest: Manifest, goal: Goal) -> list[str]:
-    if not manifest.is_steerable:
-        return ["This run cannot be steered, so use these settings for the next one."]
+def _how_to_apply(goal: Goal) -> list[str]:
     same_options = "" if goal == NO_GOAL else " and the same options"
     return [f"The owner can sign this with `atoll run tune ADDRESS --key owner.key`{same_options}."]

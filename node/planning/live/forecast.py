@@ -73,8 +73,8 @@ class Forecaster:
         self.swarm = swarm
         self.manifest = survey.manifest
         self.server = Server(survey.relay, survey.helper if survey.manifest.round.helpers else 0.0)
-        # From protocol 5 on, each round makes up for the tokens that earlier ones have lacked.
-        self._has_token_budget = self.manifest.round.by == "tokens" and self.manifest.protocol >= 5
+        # Each round makes up for the tokens that earlier ones have lacked.
+        self._has_token_budget = self.manifest.round.by == "tokens"
         self._choice = Choice.of(self.manifest)
         self._batch = InnerConfig.from_table(self.manifest.inner).batch
         self._context = read_model_table(self.manifest.model).context

@@ -15,14 +15,13 @@ from atoll.node.monitor.compute_bar import compute_bar
 from atoll.node.monitor.survey import Survey
 from atoll.node.organiser.drafts.scaling import TESTED_GROUP
 from atoll.node.training.schedule import rate
-from atoll.protocol.base.units import format_progress, format_rate, human_bytes, several
+from atoll.protocol.base.units import format_count, format_duration, format_progress, format_rate, human_bytes, several
 from atoll.protocol.codecs import has_density
 from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.rules.pace import acceptable
 from atoll.protocol.rules.phases import Phase
 
 from ..relay_streams import RELAY_STREAMS
-from ..units import count, duration
 from .forecast import Forecast
 from .seats import connected_seats
 from .tuning import WORTH, Tuning
@@ -61,7 +60,7 @@ def overview(tuning: Tuning, phase: Phase) -> list[str]:
 
 def _real(tuning: Tuning, tokens: float) -> str:
     """Format tokens of the run's budget without their padding."""
-    return count(tokens * fill_of(tuning.forecaster.manifest.data))
+    return format_count(tokens * fill_of(tuning.forecaster.manifest.data))
 
 
 def describe_measurement(tuning: Tuning) -> list[str]:
@@ -79,15 +78,15 @@ def describe_measurement(tuning: Tuning) -> list[str]:
         "speed of a node": f"{_real(tuning, min(speeds))} to {_real(tuning, max(speeds))} {unit}/s",
         "upload": _spread([node.up for node in seated]),
         "download": _spread([node.down for node in seated]),
-        "round": duration(forecaster.round_seconds),
+        "round": format_duration(forecaster.round_seconds),
     }
     if averaging := survey.testimony.averaging:
-        rows["round"] += f", with {duration(averaging * forecaster.manifest.round.fragments)} of averaging"
+        rows["round"] += f", with {format_duration(averaging * forecaster.manifest.round.fragments)} of averaging"
     load = _server_load(current)
     if forecaster.server.relay and load:
         rows["server"] = f"about {load:.0%} of its {format_rate(forecaster.server.relay)} are in use"
     rows["traffic"] = _describe_month(tuning, current)
-    finish = duration(tuning.on_calendar(current.seconds_left))
+    finish = format_duration(tuning.on_calendar(current.seconds_left))
     rows["time to finish"] = f"{finish} ({_real(tuning, current.speed)} {unit}/s reach the model)"
     return [*compute_bar(survey.use).plain.splitlines(), "", *(f"{name:<16}{text}" for name, text in rows.items())]
 
@@ -157,10 +156,11 @@ def reason(tuning: Tuning) -> str:
     budget = f"{tokens} {unit_of(tuning.forecaster.manifest)}"
     lateness = tuning.ending.time.lateness(tuning.current.seconds_left)
     if tuning.best.budget_factor > 1:
-        return f"With {present}, the run would end {duration(abs(lateness))} early, so its budget grows to {budget}."
+        early = format_duration(abs(lateness))
+        return f"With {present}, the run would end {early} early, so its budget grows to {budget}."
     if lateness < 0:
         return f"With {present}, the run would have no time to spare, so its budget shrinks to {budget}."
-    return f"With {present}, the run would end {duration(lateness)} late, so its budget shrinks to {budget}."
+    return f"With {present}, the run would end {format_duration(lateness)} late, so its budget shrinks to {budget}."
 
 
 def notes(tuning: Tuning) -> list[dict[str, str]]:
@@ -306,8 +306,8 @@ def _gains(tuning: Tuning) -> list[str]:
     tokens = f"with {_real(tuning, after)} {unit} in all"
     if _real(tuning, after) != _real(tuning, before):
         tokens += f" instead of {_real(tuning, before)}"
-    new_time = duration(tuning.on_calendar(tuning.seconds_left))
-    old_time = duration(tuning.on_calendar(current.seconds_left))
+    new_time = format_duration(tuning.on_calendar(tuning.seconds_left))
+    old_time = format_duration(tuning.on_calendar(current.seconds_left))
     finish = f"in {new_time} as before" if new_time == old_time else f"in {new_time} instead of {old_time}"
     lines = [
         f"Then {best.merged_share:.0%} of the compute reaches the model instead of {current.merged_share:.0%}, and the "
@@ -316,7 +316,7 @@ def _gains(tuning: Tuning) -> list[str]:
         f"the run learns about {abs(tuning.gain):.0%} {'faster' if tuning.gain >= 0 else 'slower'}.",
     ]
     if tuning.added_tokens:
-        lines.append(f"With --keep-budget it would add no {unit}, and finish in {duration(best.seconds_left)}.")
+        lines.append(f"With --keep-budget it would add no {unit}, and finish in {format_duration(best.seconds_left)}.")
     return lines
 
 
@@ -467,7 +467,7 @@ def _late_end(tuning: Tuning) -> list[str]:
     ending = tuning.ending
     if ending is None or not ending.is_late(tuning.best):
         return []
-    lateness = duration(ending.time.lateness(ending.fit(tuning.best).seconds_left))
+    lateness = format_duration(ending.time.lateness(ending.fit(tuning.best).seconds_left))
     return [
         f"The run will end about {lateness} after its deadline, because a shorter decay of the learning rate would "
         "leave the model unfinished. More nodes or more hours bring the end forward."
@@ -486,9 +486,9 @@ def _long_decay(tuning: Tuning) -> list[str]:
         return []
     return [
         f"The learning rate has already decayed to {factor:.0%} of its peak, and stays below that for the remaining "
-        f"{duration(tuning.on_calendar(tuning.seconds_left))}. To use that time at the full rate, go back to before "
-        f"the decay with `atoll run rewind ADDRESS --key owner.key --to {ending.decay.outer_step}`, or to the nearest "
-        "earlier step that it offers."
+        f"{format_duration(tuning.on_calendar(tuning.seconds_left))}. To use that time at the full rate, go back "
+        f"to before the decay with `atoll run rewind ADDRESS --key owner.key --to {ending.decay.outer_step}`, or to "
+        "the nearest earlier step that it offers."
     ]
 
 

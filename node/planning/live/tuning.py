@@ -343,14 +343,14 @@ def _undoes(forecast: Forecast, history: Sequence[Choice]) -> bool:
 
 
 def _is_valid(choice: Choice, manifest: Manifest, kept: Collection[str]) -> bool:
-    """Return whether the run can take a choice, all its nodes can follow, and no kept key would be derived anew."""
+    """Return whether the run can take a choice, and no kept key would be derived anew."""
     try:
         revised = revise(manifest, choice.values(manifest))
     except ManifestError:
         return False
     before = settings_of(manifest)
     after = settings_of(revised)
-    return revised.protocol <= manifest.protocol and all(before.get(key) == after.get(key) for key in kept)
+    return all(before.get(key) == after.get(key) for key in kept)
 
 
 def _wanted_tokens(ranking: _Ranking) -> float:
