@@ -28,11 +28,11 @@ class SwarmWithArchive(Swarm):
 
 def test_a_run_with_an_access_list_is_anchored_and_paused_at_its_last_commit(tmp_path):
     server, member = (load_or_create_identity(tmp_path / name / "identity.key") for name in ("bootstrap", "node"))
-    access = {"admit": "list", "peers": [member.peer_id, server.peer_id], "steerable": True}
+    access = {"admit": "list", "peers": [member.peer_id, server.peer_id]}
     data = text_folder(tmp_path / "text")
     manifest = small_manifest(data, budget={"rounds": 100_000}, round={"quorum": 1}, access=access)
     with place(tmp_path) as here:
-        swarm = SwarmWithArchive(here, manifest.replace(protocol=7).sign(OWNER))
+        swarm = SwarmWithArchive(here, manifest.sign(OWNER))
         node = swarm.start("node")
         node.wait_for("commit", outer_step=6)
         node.signal(signal.SIGTERM)

@@ -52,7 +52,7 @@ class SharingSwarm(Swarm):
 
 
 def test_new_data_and_a_new_access_list_survive_a_restart(tmp_path):
-    first = small_manifest(text_folder(tmp_path / "text"), access={"steerable": True}, round={"quorum": 1})
+    first = small_manifest(text_folder(tmp_path / "text"), round={"quorum": 1})
     publish(DataConfig.from_table(first.data), tmp_path / "run.files")
     listing = f"new.txt\0{DIGEST}\n".encode()
     for name in ("anneal", "pinned", "listed", "stranger"):
@@ -103,8 +103,7 @@ def test_new_data_and_a_new_access_list_survive_a_restart(tmp_path):
 
 @pytest.mark.long
 def test_the_last_server_restarts_without_the_first_ones_data_and_tickets_omit_the_removed(tmp_path):
-    first = small_manifest(text_folder(tmp_path / "text"), access={"admit": "ticket", "steerable": True})
-    first = first.replace(protocol=4).sign(OWNER)
+    first = small_manifest(text_folder(tmp_path / "text"), access={"admit": "ticket"})
     publish(DataConfig.from_table(first.data), tmp_path / "run.files")
     (tmp_path / "run.toml").write_text(first.to_toml())
     shutil.rmtree(tmp_path / "text")

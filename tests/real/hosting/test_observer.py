@@ -40,7 +40,7 @@ def test_a_helper_is_refused_before_it_fetches_a_run_that_takes_none(tmp_path):
     server = "--public-name", "127.0.0.1", "--listen", f"127.0.0.1:{free_port()}", "--http", "off", "--no-observer"
     address, state = tmp_path / "address", tmp_path / "helper"
     with place(tmp_path) as here:
-        words = ["host", *small_run(), "--data", "private", "--set", "protocol=4", *server]
+        words = ["host", *small_run(), "--data", "private", "--set", "round.helpers=false", *server]
         words += ["--address-file", str(address)]
         host = Process(here, "host", [*words, "--state", str(tmp_path / "host")])
         host.wait("its address", address.exists)

@@ -1,4 +1,4 @@
-"""Real peers of a steerable run outlast faults of the Hub, and its tickets outlast the run."""
+"""Real peers of a run outlast faults of the Hub, and its tickets outlast the run."""
 
 import json
 import signal

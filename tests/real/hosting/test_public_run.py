@@ -22,7 +22,7 @@ def test_invited_nodes_without_open_ports_train_and_the_archive_keeps_the_result
     manifest = small_manifest(
         text_folder(tmp_path / "text"),
         budget={"rounds": 5},
-        access={"admit": "ticket", "steerable": True},
+        access={"admit": "ticket"},
         round={"quorum": 2, "robust": True},
         outer={"group_scaling": True},
     )

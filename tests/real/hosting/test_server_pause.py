@@ -25,10 +25,10 @@ pytestmark = [
 
 def test_a_run_with_an_access_list_resumes_from_the_commits_of_a_restarted_node(tmp_path):
     server, member = (load_or_create_identity(tmp_path / name / "identity.key") for name in ("bootstrap", "node"))
-    access = {"admit": "list", "peers": [member.peer_id], "steerable": True}
+    access = {"admit": "list", "peers": [member.peer_id]}
     data = text_folder(tmp_path / "text")
     manifest = small_manifest(data, budget={"rounds": 100_000}, round={"quorum": 1}, access=access)
-    manifest = manifest.replace(protocol=7).sign(OWNER)
+    manifest = manifest.sign(OWNER)
     with place(tmp_path) as here:
         swarm = Swarm(here, manifest)
         node = swarm.start("node")

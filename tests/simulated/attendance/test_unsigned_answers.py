@@ -34,7 +34,6 @@ from ..tickets import BOOTSTRAP
 
 RULES = {"nodes": 3, "max_group": 3, "quorum": 2, "by": "tokens", "every": 1920, "grace": 0.0}
 RUN = manifest(round=RULES, inner={"batch": 4}, model={"context": 8}, budget={"rounds": 40, "by": "tokens"})
-RUN = RUN.replace(protocol=8)
 TEN_ROUNDS_A_DAY = 10 * 1920 / DAY
 
 

@@ -22,7 +22,7 @@ from ..swarm import start_params
 
 
 def withhold_initial_state(swarm):
-    """Make the nodes behave like a release that does not serve the initial state."""
+    """Keep the nodes from serving the initial state."""
 
     def hook(name, event, fields):
         swarm.life(name).peer.donor.initial = None

@@ -125,8 +125,7 @@ def run(tmp_path, monkeypatch):
     monkeypatch.setattr(type(spec_of(read_model_table(first.model))), "initial", lambda *_: initial.copy())
     first = first.replace(
         state={"theta0": GlobalState.fresh(first.layout, initial).digest().hex()},
-        round={"robust": True, "check": True},
-        access={"steerable": True},
+        round={"robust": True, "allowance": 1},
         audit={"auditor": AUDITOR.peer_id, "remove": True},
     )
     (tmp_path / "archive").mkdir()

@@ -227,4 +227,4 @@ def test_a_closed_invitation_keeps_its_other_users_and_admits_nobody_new():
         await run.network.host("again").run(again)
         await terminal.reach(done["outer_step"] + 2)
 
-    play(manifest(budget=LONG).replace(protocol=5), scenario, nodes=0, admit="ticket")
+    play(manifest(budget=LONG), scenario, nodes=0, admit="ticket")

@@ -82,12 +82,11 @@ def test_the_command_of_the_alert_starts_a_run_to_which_five_of_thirty_have_come
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("protocol", [7, 8])
-def test_more_days_move_the_date_and_leave_the_budget_to_the_server(protocol):
+def test_more_days_move_the_date_and_leave_the_budget_to_the_server():
     async def scenario(terminal):
         await terminal.reach(1)
         now = terminal.client.wall()
-        permission = [f"protocol={protocol}", f"tuning.server={BOOTSTRAP.peer_id}", f"tuning.expires={now + DAY:.0f}"]
+        permission = [f"tuning.server={BOOTSTRAP.peer_id}", f"tuning.expires={now + DAY:.0f}"]
         await terminal.do("set", Change.read(permission))
         date = round(now + DAY)
         await start_server(terminal, Outlook(1, now, date, date, date, mean_speed=10 * 1920 / DAY, is_tuned=True))
@@ -98,12 +97,13 @@ def test_more_days_move_the_date_and_leave_the_budget_to_the_server(protocol):
         assert done["changes"]["budget.rounds"]["after"] == pytest.approx(40 + 70, abs=1)
         newest = terminal.run.log.newest
         timetable = timetable_of(RunDate(date), newest, BOOTSTRAP.peer_id, now + 8 * DAY)
-        assert any("no deadline is moved" in warning for warning in done["warnings"]) == (protocol == 7)
-        assert done["until"] == timetable.until == (None if protocol == 7 else date + 7 * DAY)
-        assert bool(timetable.tuned_steps) == (newest.manifest.tuning.keep == ("round.max_group",)) == (protocol == 8)
+        assert not any("no deadline is moved" in warning for warning in done["warnings"])
+        assert done["until"] == timetable.until == date + 7 * DAY
+        assert timetable.tuned_steps
+        assert newest.manifest.tuning.keep == ("round.max_group",)
         await terminal.reach(done["outer_step"] + 1)
 
-    play(planned(3, quorum=2).replace(protocol=7), scenario)
+    play(planned(3, quorum=2), scenario)
 
 
 def test_without_a_server_more_days_follow_the_present_pace(monkeypatch):

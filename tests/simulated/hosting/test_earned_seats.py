@@ -48,10 +48,10 @@ def signer_of(name):
 
 
 def earned_manifest(**rules):
-    rules = {"quorum": 2, "robust": True, "check": True, "allowance": 1} | rules
-    access = {"admit": "earned", "steerable": True}
+    rules = {"quorum": 2, "robust": True, "allowance": 1} | rules
+    access = {"admit": "earned"}
     audit = {"auditor": signer_of("auditor").peer_id, "remove": True}
-    return simulated_manifest(round=rules).replace(protocol=10, access=access, audit=audit).sign(OWNER)
+    return simulated_manifest(round=rules).replace(access=access, audit=audit).sign(OWNER)
 
 
 class Run:
@@ -498,7 +498,7 @@ def test_a_page_publishes_no_invitation_that_passes_the_gate():
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        ({"round": {"check": False}}, '"earned" needs audits, and a run with round.check = false'),
+        ({"round": {"robust": False}}, '"earned" needs audits, and a run with round.robust = false'),
         ({"round": {"allowance": 2}}, "needs round.allowance = 1"),
         ({"audit": {"remove": False}}, "needs audit.remove"),
     ],

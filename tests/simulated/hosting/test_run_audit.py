@@ -49,11 +49,10 @@ class NamingRun(PausedRun):
 def run(tmp_path, monkeypatch):
     for table in "access_section", "audit_section":
         monkeypatch.setattr(f"atoll.protocol.rules.tables.{table}.check_peer_id", str)
-    return NamingRun(tmp_path, model={"context": 10}, round={"robust": True, "check": True})
+    return NamingRun(tmp_path, model={"context": 10}, round={"robust": True, "allowance": 1})
 
 
 async def start_audits(terminal):
-    await terminal.do("set", Change.read(["protocol=10"]))
     await terminal.run.train(2)
     done = await terminal.do(propose_audits, auditor="p0", remove=True)
     await terminal.run.train(2)
@@ -63,15 +62,13 @@ async def start_audits(terminal):
 @pytest.mark.long
 def test_the_owner_names_an_auditor_pardons_a_member_and_withdraws_the_permission(run):
     async def scenario(terminal):
-        with pytest.raises(UsageError, match="protocol=10"):
-            await terminal.do(propose_audits, auditor="p0")
         done = await start_audits(terminal)
         assert (done["action"], done["auditor"], done["removes"]) == ("audit", AUDITOR, True)
         assert any("you must trust the machine of sim-p0" in warning for warning in done["warnings"])
         assert (await run.tune(MANY_NODES)).status == "applied"
         assert run.log.newest.manifest.removes_failed
         with pytest.raises(ManifestError, match="`atoll run audit --off`"):
-            await terminal.do("set", Change.read(["round.check=false"]))
+            await terminal.do("set", Change.read(["round.robust=false"]))
 
         run.name("sim-p2")
         shown = "\n".join(describe_audits(await audits_of(terminal.client, terminal.address, 5.0)))

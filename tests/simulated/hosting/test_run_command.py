@@ -230,21 +230,6 @@ def test_all_stages_continue_from_one_outer_step():
     play(staged_manifest(2, rounds=100, quorum=1), scenario, nodes=2)
 
 
-def test_a_run_moves_to_protocol_7_without_repeating_samples_and_cannot_move_back():
-    async def scenario(terminal):
-        await terminal.reach(2)
-        done = await terminal.do("set", Change.read(["protocol=7"]))
-        assert done["changes"]["round.reclaim"] == {"before": False, "after": True}
-        assert ["update the servers first" in warning for warning in done["warnings"]] == [True]
-        await terminal.reach(done["outer_step"] + 3)
-        with pytest.raises(ManifestError, match="cannot go back"):
-            await terminal.do("set", Change.read(["protocol=6", "round.reclaim=false"]))
-
-    play(
-        manifest(budget={"rounds": 40}).replace(protocol=6, data={"source": "files", "epoch_units": 100_000}), scenario
-    )
-
-
 def test_a_rewind_to_a_skipped_step_says_why_it_takes_an_earlier_one(monkeypatch):
     at = BaseFinder.at
     monkeypatch.setattr(BaseFinder, "at", lambda finder, outer_step: at(finder, 0))

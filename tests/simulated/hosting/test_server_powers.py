@@ -61,11 +61,11 @@ def test_no_other_command_adopts_a_false_state(run, command):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("nodes", ["released", "restarted", "gone"])
+@pytest.mark.parametrize("nodes", ["withholding", "restarted", "gone"])
 def test_without_an_offer_of_the_last_state_the_one_before_it_is_used(run, nodes):
     async def scenario(terminal):
         true = await run.pause(LIES["weights"])
-        if nodes == "released":  # A node of 0.6.0 does not offer the head of a chain that it has left.
+        if nodes == "withholding":
             for name in NODES:
                 run.followers[name]._offers._left[true.chain].remove(true)
         elif nodes == "restarted":
@@ -186,7 +186,7 @@ def test_a_server_can_neither_outrun_a_withdrawal_nor_keep_pausing(run):
 
 @pytest.mark.slow
 def test_withdrawing_without_nodes_does_not_take_a_trained_run_for_a_new_one(tmp_path):
-    run = PausedRun(tmp_path, access={"steerable": True}, tuning={"server": BOOTSTRAP.peer_id, "expires": EXPIRES})
+    run = PausedRun(tmp_path, tuning={"server": BOOTSTRAP.peer_id, "expires": EXPIRES})
 
     async def program(transport):
         await run.train(4)

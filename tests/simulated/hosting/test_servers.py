@@ -34,8 +34,8 @@ def multiaddress(signer):
 class Servers:
     """Two servers of a run with tickets, of which the second waits for the owner."""
 
-    def __init__(self, protocol=5):
-        self.run = manifest(access={"admit": "ticket", "steerable": True}).replace(protocol=protocol).sign(OWNER)
+    def __init__(self):
+        self.run = manifest(access={"admit": "ticket"}).sign(OWNER)
         self.network, self.gossips, self.admissions = SimNetwork(seed=1), {}, {}
 
     async def start(self):
@@ -86,7 +86,7 @@ def member(name, admission):
 
 
 def test_only_a_returning_node_waits_for_the_first_answer_of_a_dead_server():
-    run = manifest(access={"steerable": True}).sign(OWNER)
+    run = manifest().sign(OWNER)
 
     async def never_answers(peers, timeout):
         await asyncio.sleep(timeout)
@@ -144,18 +144,6 @@ def test_a_removed_server_is_no_longer_believed_and_its_badges_stay():
         assert phase.manifest.admits_member(member("ada", ada))
         assert SECOND.peer_id.encode() in (await servers.join("bob", public)).badge
         ada.check()
-
-    servers.network.run(story())
-
-
-def test_below_protocol_5_only_the_servers_of_a_ticket_grant_its_badges():
-    servers = Servers(protocol=4)
-
-    async def story():
-        await servers.start()
-        await servers.sign(SECOND, BOOTSTRAP)
-        servers.network.hosts["first"].crash()
-        assert "no bootstrap peer checked the ticket" in str(await servers.join("ada", servers.invite(1)))
 
     servers.network.run(story())
 

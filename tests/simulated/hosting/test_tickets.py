@@ -379,12 +379,12 @@ def test_a_roster_needs_a_genuine_badge_for_every_member():
         forged = msgspec.structs.replace(seal, members=[first, msgspec.structs.replace(second, nonce=nonce)])
         with pytest.raises(PeerMisbehaved, match="does not admit"):
             check_roster(forged, RUN, RUN.layout)
-    assert not manifest().admits_member(first), "released nodes would reject a badge in a run without tickets"
+    assert not manifest().admits_member(first), "a run without tickets has no badges"
 
 
 @pytest.mark.long
 def test_tickets_end_under_churn():
-    assert churn.main(["--protocol", "3", "--tickets", "--peers", "5", "--rounds=20", "--strict", "--seeds=1..2"]) == 0
+    assert churn.main(["--unplanned", "--tickets", "--peers", "5", "--rounds=20", "--strict", "--seeds=1..2"]) == 0
 
 
 @pytest.mark.slow

@@ -201,6 +201,6 @@ def test_a_member_that_is_clipped_away_earns_nothing_is_named_and_needs_no_rewin
         assert honest.fields["merged_share"] > 0.8
         assert honest.fields["model_share"] == pytest.approx(0.25, abs=0.05)
 
-    rules = {"robust": True, "check": True, "allowance": 1, "nodes": 5, "quorum": 3}
-    first = manifest(round=rules, inner={"batch": 4}, budget={"rounds": 400}).replace(protocol=7)
+    rules = {"robust": True, "allowance": 1, "nodes": 5, "quorum": 3}
+    first = manifest(round=rules, inner={"batch": 4}, budget={"rounds": 400})
     play(first, scenario, nodes=5, targets={"p4": -3000.0})

@@ -53,7 +53,7 @@ def test_the_text_shows_real_tokens(tmp_path):
     run = ServedRun(tmp_path)
     run.play(lambda: run.train(2))
     verified = run.verified()
-    verified.manifest = verified.manifest.replace(protocol=9, data={"fill": 0.25})
+    verified.manifest = verified.manifest.replace(data={"fill": 0.25})
     text = verify.render(verified, replay=True)
     assert f" {round(verified.report.tokens / 4):,}, of which" in text
     assert all(f" {round(row['tokens'] / 4):,} " in text for row in verified.to_json()["credits"])

@@ -27,7 +27,7 @@ class TunedRun(ServedRun):
         rules = {"nodes": 4, "max_group": 4, "inner_steps": 10, "by": "tokens", "every": ROUND, "grace": 0.0}
         tables = {"model": {"context": 8}, "data": {"files": "0" * 64}, "inner": {"batch": 4, "lr": 0.02}}
         rules |= {"weight_cap": 8 * ROUND, "first_lease": 80, "max_lease": 320}
-        first = manifest(round=rules, budget={"rounds": 1000}, **tables).replace(protocol=7, **changes)
+        first = manifest(round=rules, budget={"rounds": 1000}, **tables).replace(**changes)
         super().__init__(folder, first, nodes=len(NODES))
         self.server = FastSigner(self.peer)
 

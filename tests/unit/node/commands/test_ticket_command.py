@@ -12,7 +12,6 @@ from atoll.node.commands.ticket import _table, parse_duration
 from atoll.node.organiser.tickets import TicketOffice
 from atoll.protocol.base.errors import ManifestError, NetworkError, UsageError
 from atoll.protocol.membership.ticket_book import TicketBook
-from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.address import RunAddress
 from tests.simulated.swarm import manifest
 from tests.simulated.tickets import OWNER, with_tickets
@@ -34,10 +33,7 @@ def test_an_unclear_duration_is_refused(text):
         parse_duration(text)
 
 
-def test_tickets_need_protocol_3_and_rosters_that_fit_a_message():
-    assert manifest(access={"admit": "ticket"}).protocol == 3
-    with pytest.raises(ManifestError, match="needs protocol = 3"):
-        Manifest.from_dict(RUN.written() | {"protocol": 2})
+def test_tickets_need_rosters_that_fit_a_message():
     with pytest.raises(ManifestError, match="128 at most"):
         manifest(access={"admit": "ticket"}, round={"max_group": 129})
 
@@ -100,7 +96,7 @@ def test_a_name_is_listed_and_revokes_its_ticket_unless_it_is_ambiguous_or_share
     asyncio.run(run())
 
 
-def test_a_speed_is_granted_and_listed_only_in_a_run_with_allowances():
+def test_a_speed_is_granted_and_listed_with_a_warning_if_nothing_bounds_it():
     def issue(run):
         book = TicketBook(run.run_id, run.owner)
         admission = admission_of(book)
@@ -110,12 +106,9 @@ def test_a_speed_is_granted_and_listed_only_in_a_run_with_allowances():
     row = issue(RUN.replace(round={"robust": True, "allowance": 1}).sign(OWNER))
     assert RunAddress.parse(row["invitation"]).invitation.ticket.speed == row["speed"] == 3
     assert [line.split()[3] for line in _table([row]).splitlines()] == ["speed", "3"]
-    assert "can make the run diverge" in row["warnings"][0]
-    strict = {"robust": True, "allowance": 1, "strict": True}
-    assert "far too long" in issue(RUN.replace(round=strict).sign(OWNER))["warnings"][0]
-    assert issue(RUN.replace(round=strict | {"nodes": 4}, inner={"batch": 1}).sign(OWNER))["warnings"] == []
-    with pytest.raises(UsageError, match="has no allowances"):
-        issue(RUN)
+    assert "far too long" in row["warnings"][0]
+    divided = RUN.replace(round={"robust": True, "allowance": 1, "nodes": 4}, inner={"batch": 1})
+    assert issue(divided.sign(OWNER))["warnings"] == []
 
 
 def test_errors_and_crash_reports_do_not_quote_an_invitation(tmp_path, capsys, monkeypatch):

@@ -56,6 +56,6 @@ def move_clock():
 
 @pytest.fixture
 def signed(tmp_path):
-    manifest = small_manifest(text_folder(tmp_path / "text"), access={"steerable": True})
+    manifest = small_manifest(text_folder(tmp_path / "text"))
     (tmp_path / "signed.toml").write_text(manifest.to_toml())
     return "--manifest", "signed.toml"

@@ -144,7 +144,6 @@ def test_a_plan_counts_what_audits_add():
     [
         ("--data private", "private data"),
         ("--stages 2", "stages"),
-        ("--set round.check=false", "round.check = false"),
         ("--set round.robust=false", "round.robust = false"),
     ],
 )
@@ -163,7 +162,7 @@ def test_a_run_that_cannot_be_audited_says_so_and_refuses_an_auditor(words, obst
 
 @pytest.mark.parametrize(
     ("words", "removes"),
-    [("", True), ("--set audit.remove=false", False), ("--protocol 9", False), ("--set access.steerable=false", False)],
+    [("", True), ("--set audit.remove=false", False)],
 )
 @pytest.mark.slow_after(1)
 def test_a_draft_has_the_permission_to_remove_if_it_can(words, removes, tmp_path):

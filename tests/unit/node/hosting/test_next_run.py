@@ -26,7 +26,7 @@ def own_state_home(tmp_path, monkeypatch):
 @pytest.fixture
 def runs(host, tmp_path):
     """Host run ``a`` in the folder ``server``, and return the ids of the signed runs."""
-    draft = small_manifest(text_folder(tmp_path / "text"), access={"steerable": True})
+    draft = small_manifest(text_folder(tmp_path / "text"))
     manifests = {name: draft.replace(name=name).sign(OWNER) for name in "abcd"}
     manifests["foreign"] = draft.sign(Ed25519Signer.generate())
     manifests["closed"] = draft.replace(access={"admit": "ticket"}).sign(OWNER)
@@ -91,13 +91,6 @@ def test_the_refusal_of_a_changed_next_run_says_how_nodes_follow(host, runs):
     start(host, "b", "server", "two")
     assert "only if you give --after" in host("--manifest", "c", state="two", is_first=False).errors[0]
     assert "--after" not in host("--manifest", "c", state="server", is_first=False).errors[0]
-
-
-def test_a_next_run_with_a_newer_protocol_warns_of_older_followers(host, runs):
-    earlier = Manifest.load(Path("a"))
-    Path("newer").write_text(earlier.replace(name="newer", protocol=earlier.protocol + 1).sign(OWNER).to_toml())
-    assert "older atoll" not in start(host, "b", "server", "two")
-    assert f"--set protocol={earlier.protocol} " in start(host, "newer", "two", "three")
 
 
 @pytest.mark.parametrize(("third_after", "fourth_after"), [("far/b/b", "server"), ("server", "far/b/b")])

@@ -187,10 +187,6 @@ def test_volunteers_get_the_url_only_if_it_lets_them_join(say, options, entry):
     assert said.count("Watch it at http://127.0.0.1:8080/") == 1
 
 
-def test_a_run_for_older_nodes_gets_a_command_that_they_understand(say):
-    assert "atoll node atoll:" in say("host --preset demo --data private --admit open --set protocol=7")
-
-
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("admit", ["open", "ticket"])
 def test_a_script_finds_the_full_address(say, admit, monkeypatch):

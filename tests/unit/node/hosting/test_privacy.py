@@ -24,7 +24,7 @@ PLANNED = "--preset", "demo", "--data", "private"
 
 
 def sign(**access):
-    manifest = small_manifest(text_folder(Path(f"text-{access.get('admit')}")), access={"steerable": True, **access})
+    manifest = small_manifest(text_folder(Path(f"text-{access.get('admit')}")), access=access)
     Path("signed.toml").write_text(manifest.to_toml())
     Path("owner.key").write_bytes(OWNER.marshal())
     Path("owner.key").chmod(0o600)
@@ -168,11 +168,6 @@ def test_a_manifest_that_quotes_the_data_is_for_its_owner_alone(host):
     assert Manifest.load("run.toml").data["system_prompt"] == turns[0][1]
     assert not Path("run.toml").stat().st_mode & 0o077
     assert Path("run.files/server/link.ticket").exists()
-
-
-def test_a_run_that_cannot_be_private_is_refused_with_both_choices(capsys, host):
-    assert run(["manifest", "new", *PLANNED, "--protocol", "2"]) == 2
-    assert re.search("private link, or give --admit open", capsys.readouterr().err)
 
 
 @pytest.mark.slow

@@ -135,7 +135,6 @@ def test_a_plan_counts_the_embeddings_and_the_subwords_and_downloads_once(atoll,
         ({"settings": ["model.vocab=300"]}, None),
         ({"tokenizer": "bytes"}, "each token is one byte"),
         ({"settings": ["model.tokenizer=bytes"]}, "each token is one byte"),
-        ({"settings": ["protocol=1"]}, "gives it subwords"),
         ({"data": ["stdlib"]}, "gives it subwords"),
         ({"data": ["private"]}, "gives it subwords"),
         ({"data": None}, "gives it subwords"),
@@ -163,7 +162,7 @@ def test_token_ids_on_the_hub_are_found_without_a_download(name, column, is_toke
     with mock_hub.MockHub({name: b"x" * 100}) as data:
         data.card = column and {"dataset_info": {"features": [{"name": column, "dtype": "string"}]}}
         monkeypatch.setattr(constants, "ENDPOINT", data.endpoint)
-        config = DataConfig.from_table({"source": "hub", "path": f"hf://{mock_hub.NAME}", "examples": True})
+        config = DataConfig.from_table({"source": "hub", "path": f"hf://{mock_hub.NAME}"})
         assert holds_token_ids(config) == is_tokenised
     assert not data.downloads
 

@@ -2,12 +2,10 @@
 
 import asyncio
 import json
-from pathlib import Path
 
 from atoll.monitoring.compute.server_traffic import ServerLimits, read_limits, write_limits
 from atoll.node.hosting import adviser
 from atoll.node.hosting.tuner import INTERVAL, Tuner
-from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from tests.simulated.swarm import manifest
 
@@ -34,12 +32,6 @@ def test_a_few_homes_do_not_put_their_budget_on_a_faster_majority(host, tmp_path
 def test_a_run_from_elsewhere_keeps_its_settings(host, signed):
     server = host(*signed, "--skip-check").server
     assert (server.traffic_words, server.limits) == ([], ServerLimits())
-
-
-def test_a_run_that_tunes_itself_may_use_int2_unless_it_is_for_older_nodes(host):
-    for state, words, protocol in [("new", [], 12), ("old", ["--set", "protocol=8"], 8)]:
-        host(*DEMO, "--auto-tune", *words, state=state)
-        assert Manifest.load(Path(state, "run.toml")).protocol == protocol
 
 
 def test_the_helpers_share_rises_at_once_falls_rarely_and_stays_where_it_is_not_the_servers(tmp_path):

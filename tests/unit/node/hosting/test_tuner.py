@@ -29,7 +29,7 @@ class Hosted:
     def __init__(self, folder, monkeypatch, seconds, **tuning):
         self.folder, self.now, self.dates = folder, START, Dates(START, START + seconds)
         rules = {"nodes": 4, "by": "tokens", "every": 6400, "grace": 0.0}
-        first = manifest(round=rules, inner={"batch": 1}, budget={"rounds": 1000}, access={"steerable": True})
+        first = manifest(round=rules, inner={"batch": 1}, budget={"rounds": 1000})
         permission = permission_for(first, SERVER.peer_id, START, self.dates.until, None) | tuning
         self.phase = Phase.first_of(first.replace(tuning=permission).sign(OWNER))
         self.said, self.options, self.outcome, self.is_urgent = [], [], None, False

@@ -35,7 +35,7 @@ def folder(path, word):
 @pytest.fixture(scope="module")
 def made(tmp_path_factory):
     data = folder(tmp_path_factory.mktemp("run") / "text", "line")
-    return lambda **settings: new_manifest(data=data, digest=False, access={"steerable": True}, **settings)
+    return lambda **settings: new_manifest(data=data, digest=False, **settings)
 
 
 def revised(current, *words, **flags):
@@ -103,11 +103,9 @@ def test_bad_changes_are_refused(made, words, flags, message):
         revised(made().sign(OWNER), *words, **flags)
 
 
-def test_the_wrong_key_and_an_older_run_are_refused(made):
+def test_the_wrong_key_is_refused(made):
     with pytest.raises(UsageError, match="only its owner"):
         check_owner(made().sign(OWNER), OTHER, Path("other.key"))
-    with pytest.raises(UsageError, match="--init-from"):
-        check_owner(made().replace(access={"steerable": False}).sign(OWNER), OWNER, Path("owner.key"))
 
 
 def test_new_data_is_pinned_and_read_from_its_start_and_old_data_continues(made, tmp_path):

@@ -23,7 +23,6 @@ from atoll.node.organiser.steering.extension import propose_extension
 from atoll.node.organiser.steering.fine_tuning_phase import KEPT_WARNING
 from atoll.node.training.learner import Learner
 from atoll.node.training.schedule import rate
-from atoll.protocol.base.errors import DataError
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import load_identity
@@ -152,11 +151,9 @@ def test_a_server_that_tunes_the_run_leaves_the_fine_tuning_alone():
     assert not [warning for warning in proposal.warnings if "no effect" in warning]
 
 
-def test_conversations_in_bytes_keep_out_the_nodes_that_cannot_read_them():
-    old = pretraining("--set", "protocol=9")
-    with pytest.raises(DataError, match="protocol=10"):
-        revise(old, CHATS.values(old))
-    assert revise(old, CHATS.with_words("protocol=10").values(old)).data["chat_template"] == plain_template.TEXT
+def test_conversations_in_bytes_get_the_plain_template():
+    first = pretraining()
+    assert revise(first, CHATS.values(first)).data["chat_template"] == plain_template.TEXT
 
 
 def saved(manifest, weights, name):
