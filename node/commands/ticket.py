@@ -161,10 +161,14 @@ def list_tickets(
 
 
 def _table(rows: list[Row]) -> str:
+    from rich.table import Table
+
     from atoll.node.monitor.event_lines import short
+    from atoll.node.monitor.table_text import table_lines
     from atoll.protocol.wire.ticket import format_time
 
-    lines = [("ticket", "state", "used", "speed", "expires", "label", "peers")]
+    table = Table("ticket", "state", "used", "speed", "expires", "label", "peers", box=None, pad_edge=False)
+    lines = []
     for row in rows:
         peers = ", ".join(
             f"{name} ({short(peer)})" if name else short(peer)
@@ -173,8 +177,7 @@ def _table(rows: list[Row]) -> str:
         used, expires = (f"{row['used']}/{row['uses']}", format_time(row["expires"])) if row["expires"] else ("-", "-")
         speed, label = str(row["speed"] or "-"), printable(row["label"]) or "-"
         lines.append((row["id"], row["state"], used, speed, expires, label, printable(peers, 100_000) or "-"))
-    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    return "\n".join("  ".join(map(str.ljust, line, widths)).rstrip() for line in lines)
+    return "\n".join(table_lines(table, lines))
 
 
 @ticket_app.command()

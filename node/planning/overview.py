@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
-import textwrap
 from dataclasses import dataclass
 
+from rich.table import Column, Table
+
+from atoll.node.monitor.table_text import table_lines
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import format_rate, human_bytes, several
 from atoll.protocol.rules.pace import acceptable
@@ -90,11 +92,8 @@ def host_lines(plan: Plan, trial: Trial | None = None) -> list[str]:
 
 
 def _table(rows: dict[str, str]) -> list[str]:
-    lines = []
-    for title, text in rows.items():
-        row = f"{title:<{TITLE_WIDTH}}{text}"
-        lines += textwrap.wrap(row, WIDTH, subsequent_indent=" " * TITLE_WIDTH, break_on_hyphens=False)
-    return lines
+    table = Table.grid(Column(width=TITLE_WIDTH), Column(overflow="fold"))
+    return table_lines(table, rows.items(), WIDTH)
 
 
 def _model(plan: Plan) -> str:

@@ -14,9 +14,12 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import msgspec
+from rich.box import MARKDOWN
+from rich.table import Table
 
 from atoll.node.islands.device_survey import Survey
 from atoll.node.models.presets import PRESETS
+from atoll.node.monitor.table_text import table_lines
 from atoll.node.sizing.host import CPU_TRAINER
 from atoll.node.training.microbatch import out_of_memory
 from atoll.node.training.options import COMPILE_TIMEOUT, NOT_COMPILED, DeviceOptions
@@ -103,11 +106,8 @@ class Benchmark:
     def table(self, system: str) -> str:
         """Return the result as Markdown, below a line that describes the ``system``."""
         names = ["Optimizer", "Settings", "Tokens/s", "TFLOP/s", "Share of peak", "Tensors, GB", "All memory, GB"]
-        rows = [names, *(variant.cells() for variant in self.variants)]
-        widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-        rows.insert(1, ["-" * width for width in widths])
         lines = [system, f"{self.device}: preset {self.preset}, batch {self.batch}, context {self.context}", ""]
-        lines += [f"| {' | '.join(map(str.ljust, row, widths))} |" for row in rows]
+        lines += table_lines(Table(*names, box=MARKDOWN), (variant.cells() for variant in self.variants))
         lines += [
             "",
             "Memory is predicted / measured. The peak is the TFLOP/s of large matrix products on this device.",
