@@ -56,9 +56,9 @@ class Checker:
 
     def __init__(self, state: RoundState) -> None:
         around = state.around
-        assert around.robusts is not None
+        assert around.checks is not None
         self._state = state
-        self._checks = around.robusts
+        self._checks = around.checks
         self.notary = Notary(around.manifest, state.roster, around.signer)
         self._key = around.transport.nonce()
         """The secret from which this member's sample follows."""
