@@ -1,6 +1,7 @@
 """The settings, the base and the data position that ``atoll run`` proposes."""
 
 import asyncio
+import shutil
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -122,6 +123,37 @@ def test_new_data_is_pinned_and_read_from_its_start_and_old_data_continues(made,
     assert str(tmp_path) not in phase_row(second).summary
     third = after(second, 20, first.manifest.data["path"])
     assert third.manifest.start.cursor == 64_000 // first.manifest.model["context"]
+
+
+def outdated_steering(manifest, tmp_path, monkeypatch, **data):
+    """Return the steering of a run that protocol 7 has trained for 10 outer steps."""
+    monkeypatch.setattr(live_run, "fetch_data_list", AsyncMock())
+    monkeypatch.setattr(live_run, "check_sharing", AsyncMock(return_value=[]))
+    first = manifest.replace(protocol=7, access={"steerable": True}, data=data).sign(OWNER)
+    log = PhaseLog(first, OWNER)
+    client = Mock(transport=Mock(wall=lambda: 0.0))
+    steering = live_run.Steering(client, Mock(peer_ids=[]), OWNER, log, tmp_path, 1.0)
+    steering.look = AsyncMock(return_value=log.newest)
+    steering.bases = AsyncMock(return_value=([base(first.run_id, 10)], 10))
+    return steering
+
+
+@pytest.mark.parametrize(("data", "cursor", "words"), [({"sampling": 3}, 510, "none repeats"), ({}, 0, "begin again")])
+def test_an_upgrade_keeps_the_cursor_only_with_the_same_samples(made, tmp_path, monkeypatch, data, cursor, words):
+    proposal = asyncio.run(outdated_steering(made(), tmp_path, monkeypatch, **data).upgrade())
+    assert proposal.transition(0).bases[0].cursor == cursor
+    assert proposal.to_json()["same_samples"] == bool(cursor)
+    assert words in proposal.describe()[-1]
+    assert not proposal.has_new_data
+
+
+def test_an_outdated_run_is_extended_on_new_data_without_its_old_files(tmp_path, monkeypatch):
+    old = folder(tmp_path / "old", "line")
+    steering = outdated_steering(new_manifest(data=old, digest=False), tmp_path, monkeypatch)
+    shutil.rmtree(old)
+    proposal = asyncio.run(steering.extend(Change.read(data=[folder(tmp_path / "new", "verse")]), rounds=5))
+    assert (proposal.has_new_data, proposal.settings.is_outdated) == (True, False)
+    assert proposal.transition(0).bases[0].cursor == 0
 
 
 def test_one_peer_can_neither_invent_the_newest_state_nor_hold_it_back():

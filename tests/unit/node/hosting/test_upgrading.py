@@ -1,0 +1,44 @@
+"""What ``atoll host`` does with the folder of an outdated run, apart from signing."""
+
+import asyncio
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import pytest
+
+from atoll.node.hosting import upgrading
+from atoll.node.hosting.upgrading import Result, Upgrader
+
+FIXTURES = Path(__file__).parents[3] / "fixtures"
+
+
+def printed(key, state="running", results=()):
+    lines = []
+    phase = SimpleNamespace(needs_upgrade=True, state=state)
+    upgrader = Upgrader(key, [], knows_all_commits=True, say=lines.append, warn=lines.append)
+    asyncio.run(upgrader.run("ADDRESS", lambda: phase, AsyncMock(side_effect=results)))
+    return lines
+
+
+def test_without_the_key_the_server_says_what_to_run():
+    assert printed(None)[-1] == "    atoll run upgrade ADDRESS --key owner.key"
+
+
+@pytest.mark.parametrize("state", ["paused", "stopped"])
+def test_a_halted_run_is_left_to_its_owner(state):
+    assert printed(Path("my key"), state)[-1] == "    atoll run resume ADDRESS --key 'my key'"
+
+
+def test_each_cause_is_told_once_and_a_refusal_ends_the_attempts(monkeypatch):
+    monkeypatch.setattr(upgrading, "RETRY_AFTER", (0.0, 0.0))
+    results = [Result("failed"), *[Result("failed", ["no peer"])] * 3, Result("refused", ["no data"])]
+    assert [line.rpartition(": ")[2] for line in printed(Path("key"), results=results)[1:]] == ["no peer", "no data"]
+
+
+def test_only_an_outdated_run_gets_an_upgrader(host, signed):
+    assert host(*signed).server.upgrader is None
+    shutil.copytree(FIXTURES / "v7/host", "old")
+    assert host(state="old").server.upgrader.knows_all_commits
+    assert not host("--manifest", "old/run.toml", state="copy").server.upgrader.knows_all_commits
