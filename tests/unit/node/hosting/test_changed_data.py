@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from atoll.__main__ import run
-from atoll.node.data.selection import as_released
 from atoll.node.monitor import status
 from atoll.node.monitor.command_warnings import HANDED_OVER
 from atoll.protocol.base.state_folder import StateFolder
@@ -66,11 +65,12 @@ def test_the_ways_forward(host):
     assert second.data["files"] != Manifest.load(folder.manifest).data["files"]
 
 
-def test_each_start_warns_of_the_private_files_that_a_run_shares(host):
+def test_each_start_warns_of_the_private_files_that_a_run_shares(host, monkeypatch):
     corpus(Path("corpus"))
     memories = json.dumps({"conversations_memory": "Ann owes the harbour master money. " * 20})
     put(Path("corpus"), {"memories/ann.json": memories})
-    with as_released(["corpus"], "0.9.0"):
+    with monkeypatch.context() as patch:  # A run that 0.9.0 has signed has pinned them.
+        patch.setattr("atoll.node.data.own_files.rest_of_exports", lambda *_: {})
         assert host(*WORDS).code == 0
     host(*WORDS)  # This is the restart within the first command, which repeats no warning.
     assert "memories/ann.json" in host(*WORDS).err
@@ -89,21 +89,28 @@ def test_an_edited_document_is_reported_and_the_run_keeps_its_text(host):
     assert kept.read_text("utf-8").startswith("Tides")
 
 
-@pytest.mark.parametrize("is_earlier", [False, True])
-def test_each_start_says_how_to_read_the_shared_mail(host, monkeypatch, is_earlier):
+def test_each_start_says_how_to_read_the_shared_mail(host, monkeypatch):
     put(
         Path("mail"),
         {f"{number}.eml": f"Subject: Tides\n\n{f'High water is at {number}. ' * 400}" for number in range(9)},
     )
-    words = [*SMALL, "--data", "mail", *(["--set", "data.converters=3"] if is_earlier else [])]
+    words = [*SMALL, "--data", "mail"]
     for _ in range(2):
         monkeypatch.delenv(HANDED_OVER, raising=False)  # A real start does not inherit the warnings of the last one.
         started = host(*words)
-        assert (started.out + started.err).count("may share spam") == is_earlier
+        assert "may share spam" not in started.out + started.err
         (line,) = [line for line in started.out.splitlines() if "--save" in line and "volunteers get" in line]
     assert run(shlex.split(line.split("`")[1])[1:]) == 0
     shared = {file.read_bytes() for file in (started.server.folder.files / "converted").iterdir()}
     assert {file.read_bytes() for file in Path("shared-text").iterdir()} == shared
+
+
+def test_a_start_warns_of_mail_that_earlier_converters_have_pinned(host):
+    stored = Path(__file__).parents[3] / "fixtures/v11"
+    shutil.copytree(stored / "host", "server")
+    mail = Path(shutil.copytree(stored / "letters", "letters"), "ferry.eml")
+    mail.write_bytes(b"X-Spam-Flag: YES\n" + mail.read_bytes())  # Today's converter leaves it out.
+    assert host().err.count("may share spam") == 1
 
 
 def test_a_deleted_file_is_a_change_too(host):
