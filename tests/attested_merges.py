@@ -20,10 +20,9 @@ from atoll.protocol.diloco.radial import LEAST
 from atoll.protocol.rules.averaged_chunk import pack
 from atoll.protocol.rules.counting.contributions import bitmap
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.versions import PROTOCOL
 from atoll.protocol.wire.identity import FastSigner
 from atoll.protocol.wire.messages import GENESIS, Member, Partition, Roster
-
-from .simulated.swarm import with_protocol
 
 SIZE = 4096
 FORMATS = {
@@ -57,11 +56,11 @@ class Chunk:
     """The last chunk of a robust run, to which each member contributes one row of ``values``. Member 0 reduces it."""
 
     def __init__(
-        self, kind: str, values: np.ndarray, protocol: int = 10, steps: list[int] | None = None, speed: int = 1
+        self, kind: str, values: np.ndarray, protocol: int = PROTOCOL, steps: list[int] | None = None, speed: int = 1
     ) -> None:
         count, size = values.shape
         tables = FORMATS[kind]
-        rules = {"robust": True, "check": True, "allowance": speed, "strict": speed > 1, "quorum": 2, "max_group": 256}
+        rules = {"robust": True, "allowance": speed, "quorum": 2, "max_group": 256}
         state, parameters = {"chunk": size}, size
         if kind == "radial":
             state |= {"layers": [[size // 2, size // 2]], "embeddings": [0]}
@@ -71,7 +70,8 @@ class Chunk:
         run = Manifest.make(
             "merge", parameters=parameters, theta0="0" * 64, round=rules, state=state, codec=tables["codec"]
         )
-        run = with_protocol(run, protocol)
+        if protocol < PROTOCOL:
+            run = run.replace(protocol=protocol, round={"check": True})
         steps = steps or [20] * count
         members = [Member(str(n), bytes(16), 10 * taken, taken, 0, 0.0, 0.0, True) for n, taken in enumerate(steps)]
         seal = Roster(
@@ -180,7 +180,7 @@ def main() -> None:
     print("The largest unnoticed push in a chunk of 16,384 values, in % of the average's length")
     for kind in sys.argv[1:] or FORMATS:
         for count, shared in [(2, 0.8), (8, 0.8), (8, 0.0), (32, 0.0)]:
-            for protocol in (9, 10):
+            for protocol in (9, PROTOCOL):
                 pushes = largest_pushes(Chunk(kind, updates(count, 16384, shared=shared), protocol), tries=50)
                 group = f"{count:3} {'related' if shared else 'unrelated':9}"
                 shares = "  ".join(f"{lie} {100 * share:4.1f}" for lie, share in pushes.items())

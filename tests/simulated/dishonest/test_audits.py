@@ -7,8 +7,7 @@ from statistics import fmean
 
 import pytest
 
-from atoll.protocol.audit import allowance, auditor, judge, keeper
-from atoll.protocol.audit.book import AuditBook
+from atoll.protocol.audit import allowance, auditor, judge
 from atoll.protocol.audit.records import FailedAudit, ShortRecord, TrackRecord
 from atoll.protocol.audit.spot_check import ROWS
 from atoll.protocol.averaging.evidence import Shelf
@@ -171,12 +170,6 @@ def earned_swarm(conducts, strangers=(), rules=earned):
 def test_an_invited_member_only_loses_credit_until_its_work_is_found_again(eager, monkeypatch):
     swarm = earned_swarm({"p0": "noise", "p3": "noise"}, strangers=["p3"])
 
-    def served(protocol):
-        monkeypatch.setattr(keeper, "PROTOCOL", protocol)
-        member = swarm.keepers["p1"]
-        member.book = AuditBook()
-        return member.refresh()
-
     async def main():
         await swarm.until(lambda: isinstance(swarm.records().get("p0"), ShortRecord) and "p3" in swarm.removals, 600)
         await rounds(swarm, 4)
@@ -184,9 +177,6 @@ def test_an_invited_member_only_loses_credit_until_its_work_is_found_again(eager
         assert credit_of(swarm, "p0") < 0.1
         (warning,) = [fields for _, name, event, fields in swarm.events if (name, event) == ("server", "warning")]
         assert f"atoll run ban ADDRESS {peer_id('p0')}" in warning["message"]
-
-        await served(keeper.OLD_PROTOCOL)  # atoll 0.9.0 cannot read the share, and still gets the other records.
-        assert set(swarm.keepers["p1"].records()) == set(map(peer_id, MEMBERS[1:]))
 
         override(swarm.life("p0").island, "_is_honest", lambda: True)
         await swarm.until(lambda: swarm.records()["p0"].passed, 600)

@@ -131,7 +131,7 @@ def test_a_commit_needs_the_votes_of_a_quorum():
 def unguarded(options):
     """Return the options of :func:`make_roster` for a coordinator that lists any minority as slow."""
     rules = options["manifest"]
-    lax = rules.replace(round={"allowance": 0})
+    lax = rules.replace(round={"robust": False})
     vars(lax)["run_id"] = rules.run_id
     return options | {"manifest": lax}
 
@@ -278,7 +278,7 @@ def test_a_ticket_grants_speed():
 
 
 def test_a_run_with_too_few_nodes_says_how_to_lower_its_quorum():
-    swarm = Swarm(manifest(round=GUARDED | {"quorum": 9}, access={"steerable": True}))
+    swarm = Swarm(manifest(round=GUARDED | {"quorum": 9}))
     for name in "abc":
         swarm.add(name)
     swarm.network.run(asyncio.sleep(40))

@@ -1,4 +1,4 @@
-"""From protocol 7, a chain weighs its counted tokens. Before, one member's claim could decide any split."""
+"""A chain weighs its counted tokens, so that one member's claim cannot decide a split."""
 
 import asyncio
 
@@ -24,10 +24,9 @@ from ..swarm import Swarm
     ],
 )
 def test_what_a_claim_of_fifty_times_the_median_adds(record, counted):
-    released, new = run_of(), run_of(rules={"reclaim": True})
-    assert (released.protocol, new.protocol) == (6, 7)
+    stored, new = run_of(protocol=6), run_of()
     assert commit(new, [100, 100, 100, 5000], **record).weight == 300 + counted
-    assert commit(released, [100, 100, 100, 5000], **record).weight == 300 + 5000 * record.get("last_sends", 4) // 4
+    assert commit(stored, [100, 100, 100, 5000], **record).weight == 300 + 5000 * record.get("last_sends", 4) // 4
 
 
 def test_the_parent_of_a_round_among_several_in_flight_follows_from_the_counted_tokens():
@@ -40,10 +39,9 @@ def test_the_parent_of_a_round_among_several_in_flight_follows_from_the_counted_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("reclaim", "winner"), [(False, "liar"), (True, "honest0")], ids=["protocol 6", "protocol 7"])
-def test_a_liar_among_slow_peers_outweighs_fast_ones_only_before_protocol_7(reclaim, winner):
+def test_a_liar_among_slow_peers_does_not_outweigh_fast_ones():
     slow, fast = ["liar", "slow0", "slow1"], ["honest0", "honest1", "honest2"]
-    run = elastic_manifest(nodes=4, rules={"reclaim": reclaim, "weight_cap": 10**6})
+    run = elastic_manifest(nodes=4, rules={"reclaim": True, "weight_cap": 10**6})
     swarm = Swarm(run, steps=dict.fromkeys(slow, 1.0) | dict.fromkeys(fast, 0.1))
     for name in swarm.steps:
         swarm.add(name)
@@ -63,7 +61,7 @@ def test_a_liar_among_slow_peers_outweighs_fast_ones_only_before_protocol_7(recl
         overstate(swarm.life("liar").peer._island_control)
         base = swarm.life("liar").peer.head
         await until(lambda: swarm.life("liar").peer.head.outer_step > base.outer_step)
-        expected = swarm.life(winner).peer.head
+        expected = swarm.life("honest0").peer.head
         assert swarm.life("liar").peer.head != swarm.life("honest0").peer.head
         cut.heal()
         await asyncio.sleep(20)

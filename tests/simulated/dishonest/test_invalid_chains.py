@@ -275,7 +275,7 @@ def test_a_late_peer_that_has_started_from_a_false_checkpoint_gets_the_true_one(
     monkeypatch: pytest.MonkeyPatch, honest: str, outer_step: int
 ) -> None:
     """The liar leaves before it sends the commit that attests it. The true one comes in a log, or from a round."""
-    run = SteeredRun(steerable(manifest(budget={"rounds": 1000}).replace(protocol=8)))
+    run = SteeredRun(steerable(manifest(budget={"rounds": 1000})))
     for name in [*honest, "p3"]:
         run.add(name)
     download = LateStart.download

@@ -73,10 +73,9 @@ def blame_by_honest(swarm):
 
 
 @pytest.mark.long_after(1)
-@pytest.mark.parametrize("protocol", [10, None], ids=["coefficients", "released"])
 @pytest.mark.parametrize("kind", KINDS)
-def test_honest_reducers_pass_their_checks(kind, protocol, thorough):
-    swarm = dishonest(4, {}, run_of(protocol=protocol, **KINDS[kind]), steps={"p0": 0.3}).play(3)
+def test_honest_reducers_pass_their_checks(kind, thorough):
+    swarm = dishonest(4, {}, run_of(**KINDS[kind]), steps={"p0": 0.3}).play(3)
     assert swarm.violations == swarm.named("refused") == swarm.named("void") == swarm.named("warning") == []
     assert swarm.blamed() == set()
     assert all(min(contributors(body)) >= 3 for body in swarm.bodies())
@@ -85,7 +84,7 @@ def test_honest_reducers_pass_their_checks(kind, protocol, thorough):
 
 @pytest.mark.long
 def test_a_member_that_encodes_on_its_device_checks_and_is_checked(thorough):
-    swarms = [swarm_of(kind, round={"robust": True, "check": True}, budget={"rounds": 3}) for kind in (Hosts, Mixed)]
+    swarms = [swarm_of(kind, round={"robust": True}, budget={"rounds": 3}) for kind in (Hosts, Mixed)]
     for swarm in swarms:
         finish(swarm)
         assert swarm.named("refused") == swarm.named("warning") == []
@@ -98,7 +97,7 @@ def test_each_stage_checks_its_own_reducers(thorough, monkeypatch):
     monkeypatch.setattr(
         checking.Checker, "_pass", lambda self, digest: (passed.add(self._state.roster.run), note(self, digest))
     )
-    run = StagedRun(staged_manifest(2, robust=True, check=True))
+    run = StagedRun(staged_manifest(2, robust=True))
     run.add_lanes(3)
     run.network.run(run.until(lambda: len(run.done) == 6, 200))
     assert (len(run.done), len(passed), run.violations) == (6, 2, [])
@@ -130,9 +129,8 @@ def test_evidence_leaves_room_for_the_checkpoint_and_says_if_it_is_dropped(monke
 
 
 @pytest.mark.long_after(1)
-@pytest.mark.parametrize("protocol", [10, None], ids=["coefficients", "released"])
 @pytest.mark.parametrize("codec", ["int2", "float32", "int8", "int4"])
-def test_a_reducer_whose_matrix_products_round_differently_is_no_liar(codec, protocol, thorough, monkeypatch):
+def test_a_reducer_whose_matrix_products_round_differently_is_no_liar(codec, thorough, monkeypatch):
     """Nearly equal contributions magnify the rounding, here that of a dot product of a million values."""
     exact, rng = aggregators.products, np.random.default_rng(0)
 
@@ -141,7 +139,7 @@ def test_a_reducer_whose_matrix_products_round_differently_is_no_liar(codec, pro
         return exact(codec, payloads, size) * (1 + error + error.T)
 
     monkeypatch.setattr(aggregators, "products", rounded)
-    run = checked(protocol=protocol, codec={"name": codec}, budget={"rounds": 2})
+    run = checked(codec={"name": codec}, budget={"rounds": 2})
     swarm = Swarm(run, targets={"p0": 30.0, "p1": 30.1, "p2": 30.2, "p3": 30.6})
     override(swarm, "_check_mean", lambda *args: None)
     for name in swarm.targets:
@@ -171,10 +169,10 @@ def test_a_reducer_cannot_get_rid_of_the_honest_contributions(conduct, liar, uns
     assert [fields for _, name, fields in swarm.named("void") if name != liar] == []
 
 
-def test_without_checks_a_reducer_can_drop_the_others(monkeypatch):
+def test_without_robust_merging_a_reducer_can_drop_the_others(monkeypatch):
     average = Reducer._average
     monkeypatch.setattr(Reducer, "_average", lambda self, i, inside: average(self, i, [3] if self._me == 3 else inside))
-    swarm = dishonest(4, {}, run_of(round={"check": False}), targets={"p3": 1e5}).play(1)
+    swarm = dishonest(4, {}, run_of(round={"robust": False}), targets={"p3": 1e5}).play(1)
     assert 1 in contributors(swarm.bodies()[0])
     assert swarm.loss("p0") > 1000
 
@@ -190,13 +188,13 @@ def test_a_small_lie_is_found_by_sampling_and_its_finder_tells_the_others(monkey
 
 
 def test_a_push_within_the_error_of_int2_is_proven_to_third_parties(thorough):
-    run = run_of(protocol=10, codec={"name": "int2"})
+    run = run_of(codec={"name": "int2"})
     swarm = dishonest(4, {"p2": "push"}, run).play(2)
     assert swarm.named_after == {"p2": 1}
     assert open_proof(swarm.proofs[0], run, ANYBODY).reason.endswith("is not the merge of its contributions")
     assert "p2" not in reducers(swarm, swarm.bodies()[-1])
     with pytest.raises(PeerMisbehaved):
-        open_proof(swarm.proofs[0], run_of(protocol=9, codec={"name": "int2"}), ANYBODY)
+        open_proof(swarm.proofs[0], run.replace(protocol=9, round={"check": True}), ANYBODY)
 
 
 def test_a_check_outlasts_its_round(monkeypatch):
@@ -351,7 +349,7 @@ def test_a_proof_stands_alone(proven):
     assert (lie.peer, lie.outer_step) == ("sim-p1", 0)
     assert lie.reason.endswith("is not the merge of its contributions")
     assert len(proof) <= proof_limit(swarm.manifest)
-    for other in (run_of(round={"quorum": 3}), run_of(round={"check": False})):
+    for other in (run_of(round={"quorum": 3}), run_of(round={"robust": False})):
         with pytest.raises(PeerMisbehaved):
             open_proof(proof, other, ANYBODY)
 

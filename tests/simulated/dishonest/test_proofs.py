@@ -67,7 +67,7 @@ class Keepers:
 
 @pytest.mark.long
 def test_status_and_verify_name_a_liar_and_a_free_rider_after_downtime(tmp_path, monkeypatch, no_threads):  # noqa: F811
-    swarm = dishonest(7, {"p5": "zero", "p6": "huge"}, checked(budget={"rounds": 1000}, access={"steerable": True}))
+    swarm = dishonest(7, {"p5": "zero", "p6": "huge"}, checked(budget={"rounds": 1000}))
     keepers = Keepers(swarm, tmp_path)
 
     async def look(transport):

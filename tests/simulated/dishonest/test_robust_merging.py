@@ -125,7 +125,7 @@ def with_two_fast(codec, rules, targets=None):
         steps={"p0": 0.025, "p1": 0.025},
         codec={"name": codec},
         inner={"batch": 4},
-        round={"robust": True, "allowance": 4, "strict": True, **rules},
+        round={"robust": True, "allowance": 4, **rules},
         budget={"rounds": 5},
     )
     run(swarm)

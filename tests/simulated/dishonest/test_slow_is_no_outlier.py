@@ -11,6 +11,7 @@ import pytest
 
 from atoll.protocol.diloco.robust import FULL, Sizes, clip_centered
 from atoll.protocol.rules.offenders import ROUNDS, judged_of, standings
+from atoll.protocol.rules.ruleset import Ruleset
 from atoll.protocol.rules.shares import doubted_in, suspects_of
 
 from ..island import SimulatedIsland
@@ -40,7 +41,7 @@ def sideways(size: int) -> np.ndarray:
     return np.resize(np.array([1, -1], np.float32), size)
 
 
-def trained(protocol: int, step_times: list[float], rounds: int, push: float = 0.0, **changes: dict) -> Swarm:
+def trained(step_times: list[float], rounds: int, push: float = 0.0, **changes: dict) -> Swarm:
     """Play a run with a divided batch, whose first two nodes drift by ``push``."""
     nodes, each = len(step_times), STEPS * BATCH
     rules = {
@@ -66,7 +67,7 @@ def trained(protocol: int, step_times: list[float], rounds: int, push: float = 0
                 island.push = push
             return island
 
-    swarm = Noisy(run.replace(protocol=protocol), log=False)
+    swarm = Noisy(run, log=False)
     for number in range(nodes):
         swarm.add(f"p{number}")
 
@@ -103,36 +104,31 @@ def drift_of(swarm: Swarm) -> float:
     return float(params @ sideways(len(params))) / len(params)
 
 
-@pytest.mark.long
-def test_a_slow_node_of_an_older_run_is_clipped_but_not_accused() -> None:
-    swarm = trained(5, [SLOW, *[USUAL] * 4], ROUNDS)
-    assert clipped_of_slow(swarm) > 0.5
-    assert accused(swarm) == set()
-
-
 @pytest.mark.long_after(1)
 @pytest.mark.parametrize("changes", [{}, {"codec": {"name": "sparse"}}, {"round": {"average": "radial"}}])
 def test_a_slow_node_is_neither_clipped_nor_accused(changes: dict) -> None:
-    swarm = trained(6, [SLOW, *[USUAL] * 4], ROUNDS, **changes)
+    swarm = trained([SLOW, *[USUAL] * 4], ROUNDS, **changes)
     assert clipped_of_slow(swarm) < 0.03
     assert accused(swarm) == set()
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("protocol", [6, 5])
-def test_slow_nodes_that_poison_are_still_accused(protocol: int) -> None:
-    assert accused(trained(protocol, [SLOW] * 2 + [USUAL] * 6, 5, push=30.0)) == {"p0", "p1"}
+def test_slow_nodes_that_poison_are_still_accused() -> None:
+    assert accused(trained([SLOW] * 2 + [USUAL] * 6, 5, push=30.0)) == {"p0", "p1"}
 
 
 @pytest.mark.long
-def test_a_dishonest_quarter_moves_the_model_no_further_with_leeway() -> None:
-    def furthest(protocol: int, step_time: float) -> float:
-        runs = (trained(protocol, [step_time] * 2 + [USUAL] * 6, 6, push) for push in (0.25, 0.5, 1.0, 2.0))
+def test_a_dishonest_quarter_moves_the_model_no_further_with_leeway(monkeypatch: pytest.MonkeyPatch) -> None:
+    def furthest(step_time: float) -> float:
+        runs = (trained([step_time] * 2 + [USUAL] * 6, 6, push) for push in (0.25, 0.5, 1.0, 2.0))
         return max(map(drift_of, runs))
 
-    before = furthest(5, USUAL)
-    assert furthest(6, USUAL) == pytest.approx(before, rel=0.05)
-    assert max(furthest(6, 2 * USUAL), furthest(6, SLOW)) < before
+    with monkeypatch.context() as patch:
+        without_leeway = replace(Ruleset.current(is_robust=True), has_leeway=False)
+        patch.setattr(Ruleset, "current", lambda is_robust: without_leeway)
+        before = furthest(USUAL)
+    assert furthest(USUAL) == pytest.approx(before, rel=0.05)
+    assert max(furthest(2 * USUAL), furthest(SLOW)) < before
 
 
 @pytest.mark.parametrize(("leeway", "is_kept"), [(3.0, True), (1.0, False)])

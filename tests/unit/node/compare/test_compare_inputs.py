@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from atoll.node.compare.command import CompareOptions, run_compare
+from atoll.node.compare.supported import read_manifest
 from atoll.protocol.base.errors import ManifestError
 
 # Written by the first release with: atoll compare float32.toml int4.toml --seeds 2 --no-aa --margin 5 --peers 2
@@ -47,6 +48,12 @@ def test_released_results_are_announced_without_any_code(options, capsys, how, e
     assert first_line.startswith("out/results.jsonl has 4 runs of this comparison from another version")
     assert first_line.endswith(f"Pass --any-code to use such runs; without it they are {effect}.")
     assert Path("out/results.jsonl").read_bytes() == (RELEASED / "results.jsonl").read_bytes()
+
+
+def test_an_outdated_manifest_is_compared_under_todays_rules(options):
+    manifest = read_manifest(options.manifests[1])
+    assert not manifest.is_outdated
+    assert (manifest.codec.name, manifest.round.inner_steps) == ("int4", 5)
 
 
 def test_results_of_other_rows_are_not_announced(options, capsys):

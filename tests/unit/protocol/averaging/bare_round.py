@@ -30,7 +30,7 @@ def run_with(**rules):
 
 
 RUN = run_with(pace="majority")
-CHECKED_RUN = run_with(robust=True, check=True)
+CHECKED_RUN = run_with(robust=True)
 SILENCE = RUN.round.silence
 
 

@@ -25,9 +25,7 @@ OWN, COMMON = np.random.default_rng(0).standard_normal((2, SIZE), np.float32)
 def merged(majority, minority, *, index=TABLE, stated=1.0, codec="int8"):
     """Merge one chunk of three members with the scale 1, and of a fourth that states its own."""
     selective = Selective(LAYOUT, [(0, SIZE)])
-    merging = Merging(
-        "tokens", 100, 10, robust=True, allowance_of=lambda _: 1, is_divided=True, has_leeway=True, selective=selective
-    )
+    merging = Merging("tokens", 100, 10, robust=True, allowance_of=lambda _: 1, is_divided=True, selective=selective)
     members = [with_scales(PLAIN, (scale,)) for scale in (1.0, 1.0, 1.0, stated)]
     merger = aggregator(merging, get_codec(codec), LAYOUT, members)
     for number, values in enumerate([majority] * 3 + [minority]):
@@ -57,7 +55,7 @@ def test_a_reversed_update_is_not_spared():
     assert merged(0.1 * COMMON, -COMMON).clipped[3] == 255
 
 
-def test_an_entry_without_scales_keeps_its_released_bytes():
+def test_an_entry_without_scales_keeps_its_signed_bytes():
     for member, fields in ((PLAIN, 8), (with_scales(PLAIN, (0.5,)), 9)):
         arrived = decode(encode(Join(bytes(16), member, [])), Join).member
         assert arrived == member

@@ -10,10 +10,10 @@ from ...spec_example import LAYOUT, A, B, manifest
 
 @pytest.mark.parametrize(
     ("reachable", "relayed", "reducers"),
-    [([], [A, B], [A, B]), ([], [A], [A]), ([], [B], [A]), ([B], [A, B], [A, B])],
+    [([], [A, B], [A, B]), ([], [A], [A]), ([], [B], [B]), ([B], [A, B], [A, B])],
     ids=["all relayed", "a member without a relay", "a coordinator without a relay", "one open port"],
 )
-def test_in_a_run_of_the_first_protocol_relayed_members_reduce_only_if_all_can_be_called(reachable, relayed, reducers):
+def test_the_members_that_can_be_called_reduce(reachable, relayed, reducers):
     rules = manifest()
     own, other = (Member(signer.peer_id, bytes(16), 1, 1, 0, 0.0, 0.0, signer in reachable) for signer in (A, B))
     calling = Calling(bytes(16), 1, GENESIS, {B.peer_id}, entered={B.peer_id: other}, seen=Shown(rules, LAYOUT, A))

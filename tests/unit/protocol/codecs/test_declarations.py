@@ -2,15 +2,14 @@
 
 import ast
 import re
+from pathlib import Path
 from typing import get_args
 
 import pytest
 
-from atoll.protocol import codecs
-from atoll.protocol.codecs import CODECS, DENSER, CodecName, Int4
-from atoll.protocol.rules.versions import NEWEST_PROTOCOL, lowest_version
+from atoll.protocol.codecs import CODECS, CodecName
 
-from ....releases.released import TREE
+TREE = Path(__file__).parents[4]
 
 NAMES = [name for name, codec in CODECS.items() if codec.is_sparse or codec.has_factors]
 """The other names are also those of number formats, which code may compare."""
@@ -18,23 +17,6 @@ NAMES = [name for name, codec in CODECS.items() if codec.is_sparse or codec.has_
 
 def test_the_manifest_offers_every_codec():
     assert get_args(CodecName) == tuple(CODECS)
-
-
-def test_the_higher_densities_keep_their_version():
-    assert {name: codec.protocol for name, codec in DENSER.items()} == {"sparse-128": 4, "sparse-256": 4}
-
-
-@pytest.mark.parametrize("name", CODECS)
-def test_a_manifest_gets_the_version_of_its_codec(name):
-    assert lowest_version({"codec": {"name": name}}) == CODECS[name].protocol <= NEWEST_PROTOCOL
-
-
-def test_a_codec_cannot_inherit_its_version():
-    class Int3(Int4):
-        name = "int3"
-
-    with pytest.raises(TypeError, match="Int3 must set `protocol`"):
-        codecs._by_name(Int3())
 
 
 def lines_comparing_names(source):

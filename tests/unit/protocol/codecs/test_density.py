@@ -89,16 +89,15 @@ def test_an_average_with_more_values_than_its_contributors_sent_is_refused():
         codec.validate(payload, 4096, 1)
 
 
-def test_only_a_higher_density_needs_protocol_4():
+def test_only_a_higher_density_is_written():
     old = manifest()
-    assert (old.protocol, old.codec.format) == (1, "sparse")
+    assert old.codec.format == "sparse"
     assert "density" not in old.written()["codec"]
     assert old.replace(codec={"density": 64}).run_id == old.run_id
     new = old.replace(codec={"density": 256})
-    assert (new.protocol, new.codec.format) == (4, "sparse-256")
+    assert new.codec.format == "sparse-256"
     assert Manifest.from_toml(new.to_toml()) == new
     for changes, message in (
-        ({"protocol": 3}, "needs protocol = 4"),
         ({"codec": {"density": 100}}, "64, 128 or 256"),
         ({"codec": {"name": "int4"}}, "does nothing"),
     ):

@@ -42,10 +42,9 @@ def test_the_example_of_the_specification():
     assert encoded_size(layout, "int8", members(2)) == 458
 
 
-def test_buffers_alone_do_not_change_the_layout_of_an_older_run():
+def test_buffers_alone_do_not_change_the_layout():
     assert make_layout(300, 128, [], 1, "balanced", buffers=10) == ChunkLayout(300, 128)
     assert make_layout(1000, 128, LAYERS, 2, "strided", buffers=140) == make_layout(1000, 128, LAYERS, 2, "strided")
-    assert (make().protocol, make({"exact": 0}).protocol) == (7, 2)
     assert b"exact" not in make({"exact": 0}).canonical()
 
 
@@ -117,7 +116,7 @@ def encoded(gauge, index, value):
     ids=["a buffer has hardly changed here", "parameters", "small parameters", "buffers"],
 )
 def test_large_buffers_make_no_member_sign_excessive_parameters(averages, refused):
-    gauge = gauge_of(make(round={"robust": True, "check": True}))
+    gauge = gauge_of(make(round={"robust": True}))
     screen = Screen(gauge, 0, lambda index: encoded(gauge, index, 1e6 if index == 3 else 1))
     chunks = [pack(i, b"\7", 300, encoded(gauge, i, value), clipped=bytes(3)) for i, value in enumerate(averages)]
     digests = list(map(hash_chunk, chunks))
@@ -126,7 +125,7 @@ def test_large_buffers_make_no_member_sign_excessive_parameters(averages, refuse
 
 
 def test_a_forward_pass_alone_does_not_count_as_work():
-    gauge = gauge_of(make(round={"robust": True, "check": True}))
+    gauge = gauge_of(make(round={"robust": True}))
     small, buffers = ({member: encoded(gauge, index, member) for member in range(3)} for index in (2, 3))
     assert marks_of(gauge, 2, small, None)
     assert not marks_of(gauge, 3, buffers, None)

@@ -14,7 +14,7 @@ from atoll.protocol.diloco.robust import FULL, agreement
 from atoll.protocol.wire.messages import Member
 
 SIZE, STEPS, TOKENS = 8192, 20, 1000
-NEW_RUN = Merging("tokens", 10**6, STEPS, robust=True, is_divided=True, has_leeway=True, is_strict=True)
+NEW_RUN = Merging("tokens", 10**6, STEPS, robust=True, is_divided=True)
 RANDOM = np.random.default_rng(0)
 SIGNAL = 0.4 * RANDOM.standard_normal(SIZE)
 """With noise of the scale 1, two updates have a cosine of 0.14, as in the middle of a run."""

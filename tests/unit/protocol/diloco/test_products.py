@@ -86,10 +86,10 @@ def contributions(case, count):
     return x, steps
 
 
-def merge(codec, x, steps, allowance):
+def merge(codec, x, steps, allowance, **rules):
     members = [Member(str(n), bytes(16), 10 * count, count, 0, 0.0, 0.0, True) for n, count in enumerate(steps)]
     rule = Merging("tokens", 10**6, 20, robust=True, allowance_of=(lambda member: allowance) if allowance else None)
-    merger = aggregator(rule, codec, ChunkLayout(len(x[0]), 1 << 20), members)
+    merger = aggregator(replace(rule, **rules), codec, ChunkLayout(len(x[0]), 1 << 20), members)
     for number, values in enumerate(x):
         merger.add(number, 0, codec.encode(values))
     return merger.finish(0, range(len(x)))
@@ -102,7 +102,7 @@ def merge(codec, x, steps, allowance):
     "case", ["honest", "uneven", "alike", "subnormal", "huge", "zeros", "reversed", "long", "idle"]
 )
 def test_the_compiled_merge_is_far_closer_to_numpys_than_a_check_demands(name, count, case):
-    """The numpy merge is that of released nodes, which accept 1 % of the length and 32 in a byte of clipping."""
+    """A check accepts 1 % of the length and 32 in a byte of clipping."""
     x, steps = contributions(case, count)
     for allowance in (0, 1, 4):
         found = merge(get_codec(name), x, steps, allowance)
@@ -114,14 +114,16 @@ def test_the_compiled_merge_is_far_closer_to_numpys_than_a_check_demands(name, c
 
 
 def assert_merged_as_by_numpy(x, steps):
-    found = merge(INT8, x, steps, 4)
-    with kernels.using(replace(compiled(), name="numpy", block_products=None)):
-        wanted = merge(INT8, x, steps, 4)
-    assert found.clipped == wanted.clipped
-    assert np.array_equal(found.values, wanted.values)
+    of_stored_proofs = {"has_leeway": False, "is_strict": False, "is_precise": False}
+    for rules in ({}, of_stored_proofs):
+        found = merge(INT8, x, steps, 4, **rules)
+        with kernels.using(replace(compiled(), name="numpy", block_products=None)):
+            wanted = merge(INT8, x, steps, 4, **rules)
+        assert found.clipped == wanted.clipped
+        assert np.array_equal(found.values, wanted.values)
 
 
-def test_nearly_equal_contributions_cannot_make_a_reducer_differ_from_released_nodes():
+def test_nearly_equal_contributions_cannot_make_a_reducer_differ_from_its_checkers():
     """Float32 sums lose the small values after the large one, and these are all that the distances consist of."""
     x = np.full((3, 1 << 20), 1.3e-5, np.float32)
     x[0] *= -1

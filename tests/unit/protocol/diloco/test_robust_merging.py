@@ -61,7 +61,7 @@ def test_clipping_by_the_gram_matrix_equals_clipping_the_vectors(count):
     x[0] *= -10
     weights = cap_weights(steps)
     wanted = np.average(centered(x.astype(np.float64), weights, steps, lengths_of(steps)), axis=0, weights=weights)
-    np.testing.assert_allclose(merge(x, steps).values, wanted, atol=1e-3)
+    np.testing.assert_allclose(merge(x, steps, replace(RULE, has_leeway=False)).values, wanted, atol=1e-3)
 
 
 @pytest.mark.parametrize("scale", [1e-35, 1.0])
@@ -185,7 +185,7 @@ def test_with_a_divided_batch_noise_does_not_hide_a_reversed_contribution():
     x = (0.4 * rng.standard_normal(8 * SIZE) + rng.standard_normal((8, 8 * SIZE))).astype(np.float32)
     assert not any(merge(x, rule=divided).clipped)
     x[:2] *= -1
-    assert max(merge(x, rule=ALLOWED).clipped) < FULL / 2
+    assert max(merge(x, rule=replace(ALLOWED, has_leeway=False)).clipped) < FULL / 2
     assert list((merged := merge(x, rule=divided)).clipped) == [FULL] * 2 + [0] * 6
     expected = centered(x.astype(np.float64), [1] * 8, [1] * 8, np.ones(8), guarded=True, divided=True)
     assert merged.values == pytest.approx(expected.mean(axis=0), abs=1e-4)
@@ -233,7 +233,7 @@ def test_a_quarter_that_claims_few_tokens_pulls_less_than_with_the_median_and_no
 
 
 def kept_in_new_run(x, steps):
-    rule = replace(ALLOWED, is_divided=True, has_leeway=True)
+    rule = replace(ALLOWED, is_divided=True)
     roster = [Member(str(n), bytes(16), 1000, count, 0, 0.0, 0.0, True) for n, count in enumerate(steps)]
     x = x.astype(np.float64)
     return clip_centered(x @ x.T, rule.sizes(roster, range(len(x)))).kept
@@ -270,7 +270,7 @@ def test_a_poisoned_update_among_three_is_still_removed(factor):
 @pytest.mark.slow
 def test_the_order_of_summation_does_not_change_a_merge_that_fades_a_contribution_out():
     """Another CPU sums in another order, as this one does if the values are shuffled."""
-    rule = replace(RULE, allowance_of=lambda member: 1, is_divided=True, has_leeway=True)
+    rule = replace(RULE, allowance_of=lambda member: 1, is_divided=True)
     rng, worst = np.random.default_rng(0), 0.0
     for _ in range(500):
         count = rng.integers(3, 7)

@@ -16,7 +16,7 @@ CHUNKS = 4
 
 def run_of(fragments=1, by="tokens", *, batch=1, rules=None, **tables):
     """Return a run whose budget counts ``by``. ``rules`` changes its ``[round]`` table."""
-    usual = {"nodes": 4, "by": "tokens", "every": EVERY, "grace": 0.0, "robust": True, "allowance": 1, "check": True}
+    usual = {"nodes": 4, "by": "tokens", "every": EVERY, "grace": 0.0, "robust": True, "allowance": 1}
     layers = {"layers": [[CHUNKS * 256]] * fragments} if fragments > 1 else {}
     return Manifest.make(
         "counting",

@@ -12,9 +12,9 @@ from atoll.protocol.rules.counting.work import Work, credited, work_of
 from .counted_runs import EVERY, ROUNDS, commit, run_of
 
 
-def test_from_protocol_7_a_rejected_update_earns_nothing_in_a_run_with_a_fixed_number_of_rounds():
-    older = run_of(by="steps")
-    for run, tokens in ((older, 100), (older.replace(protocol=7), 0)):
+def test_a_rejected_update_earns_nothing_in_a_run_with_a_fixed_number_of_rounds_except_before_protocol_7():
+    today = run_of(by="steps")
+    for run, tokens in ((today, 0), (today.replace(protocol=7), 0), (today.replace(protocol=6), 100)):
         body = commit(run, [100] * 4, clipped=(0, 0, 0, 255))
         assert (credited(body, run), body.tokens) == ([100, 100, 100, tokens], 300 + tokens)
 
@@ -52,8 +52,8 @@ def test_the_tokens_that_count(claimed, record, counted):
         (800, 128, 1, 100),  # A portion counts as if it were rejected.
     ],
 )
-def test_in_a_strict_run_an_offender_does_not_use_up_the_budget(claimed, clipped, last_sends, counted):
-    run = run_of(rules={"strict": True, "allowance": 4})
+def test_an_offender_does_not_use_up_the_budget(claimed, clipped, last_sends, counted):
+    run = run_of(rules={"allowance": 4})
     body = commit(run, [100, 100, 100, claimed], clipped=(0, 0, 0, clipped), last_sends=last_sends)
     assert credited(body, run) == [100, 100, 100, counted]
 
@@ -64,12 +64,16 @@ def test_in_a_strict_run_an_offender_does_not_use_up_the_budget(claimed, clipped
         pytest.param({}, 800, id="a divided batch: 8 * 100"),
         pytest.param({"allowance": 10}, 1000, id="a larger allowance: 10 * 100"),
         pytest.param({"nodes": 0, "allowance": 2}, 200, id="no divided batch: 2 * 100"),
-        pytest.param({"allowance": 0}, 5000, id="no allowances"),
     ],
 )
 def test_a_claim_is_limited_to_a_multiple_of_the_median(rules, allowed):
     run = run_of(by="steps", rules=rules)
     assert work_of(commit(run, [100, 100, 100, 5000]), run)[3].allowed == allowed
+
+
+def test_a_stored_chain_without_allowances_allows_any_claim():
+    run = run_of(by="steps", rules={"allowance": 0}, protocol=5)
+    assert work_of(commit(run, [100, 100, 100, 5000]), run)[3].allowed == 5000
 
 
 def test_a_fragment_counts_its_share_of_the_tokens():

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from atoll.protocol.base.errors import ManifestError, PeerMisbehaved
+from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.codecs import get_codec
 from atoll.protocol.rules.averaged_chunk import check_all, hash_chunk, pack
 from atoll.protocol.rules.commits import check_body, check_child, make_body, position_of
@@ -179,14 +179,10 @@ def test_a_run_without_the_settings_refuses_a_merge_record():
             chain.check(wrong)
 
 
-@pytest.mark.parametrize("change", [{"round": {"robust": True}}, {"outer": {"group_scaling": True}}])
-def test_each_setting_needs_protocol_3(change):
+def test_neither_setting_is_written_while_it_is_off():
     plain = Chain(scaling=False).manifest
-    assert (plain.protocol, plain.replace(**change).protocol) == (1, 3)
     assert b"robust" not in plain.canonical()
     assert b"group_scaling" not in plain.canonical()
-    with pytest.raises(ManifestError, match="needs protocol = 3"):
-        plain.replace(protocol=2, **change)
 
 
 @pytest.mark.parametrize(

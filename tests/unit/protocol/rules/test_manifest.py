@@ -21,7 +21,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.manifest_file import MAX_MANIFEST
 from atoll.protocol.rules.tables.defaults import suggested_chunk
 from atoll.protocol.rules.tables.values import Scalars
-from atoll.protocol.rules.versions import NEWEST_PROTOCOL
+from atoll.protocol.rules.versions import PROTOCOL
 from atoll.protocol.wire.identity import Ed25519Signer, base58_encode, peer_id_of
 
 from .known_manifest import KNOWN, OWNER
@@ -149,13 +149,14 @@ def test_known_run_id() -> None:
     assert KNOWN.canonical().decode() == (
         '{"access":{"admit":"open","peers":[]},"budget":{"rounds":60},"codec":{"error_feedback":1,"name":"int8"},'
         '"data":{"source":"é"},"inner":{"lr":0.001},"model":{"a":1.5},"name":"known",'
-        '"outer":{"lr":0.7,"momentum":0.6,"optimizer":"nesterov","period":1},"owner":"","protocol":1,'
+        '"outer":{"lr":0.7,"momentum":0.6,"optimizer":"nesterov","period":1},"owner":"","protocol":13,'
         '"round":{"first_lease":100,"grace":0.25,"inner_steps":50,"max_group":16,"max_lease":400,"merge":"carry",'
         '"mix":0.5,"overlap":0,"quorum":2,"silence":5,"weight_cap":25600},'
         '"state":{"checkpoint_every":10,"chunk":4096,"parameters":1000,'
         f'"theta0":"{"00" * 32}"}}}}'
     )
-    assert KNOWN.run_id.hex() == "40fda1dd2d2a09858d230b820d6b7ad9a2b260337f9de6f1081422e2201bb8c0"
+    assert KNOWN.run_id.hex() == "3eb39ccd91119433b379850e9a95ebd24b3e91b6d2b18cff9966d5cf1a0dbbe5"
+    assert KNOWN.replace(protocol=1).run_id.hex() == "40fda1dd2d2a09858d230b820d6b7ad9a2b260337f9de6f1081422e2201bb8c0"
 
 
 @pytest.mark.skipif(not SPECIFICATION.exists(), reason="the documents are not beside the tests")
@@ -313,6 +314,7 @@ def test_an_instance_cannot_change() -> None:
         ({"name": "a\nb"}, "name: expected printable characters"),
         ({"name": "../x"}, "name: expected printable characters without slashes"),
         ({"protocol": "1"}, "protocol: expected an integer, found '1' (a string)"),
+        ({"protocol": 0}, "protocol: "),
         ({"protocol": None}, "protocol: missing; expected an integer"),
         ({"model": None}, "model: missing; expected a table"),
         ({"model": 3}, "model: expected a table, found 3 (an integer)"),
@@ -362,10 +364,11 @@ def test_every_problem_is_named() -> None:
         assert part in text
 
 
-@pytest.mark.parametrize("version", [0, NEWEST_PROTOCOL + 1, 99])
-def test_another_protocol_version(version: int) -> None:
-    with pytest.raises(VersionError, match=f"speaks protocol version {version}, and this atoll speaks 1"):
+@pytest.mark.parametrize("version", [PROTOCOL + 1, 99])
+def test_a_newer_protocol_asks_for_an_update(version: int) -> None:
+    with pytest.raises(VersionError, match=f"speaks protocol {version}, and this atoll speaks 13; update") as raised:
         Manifest.from_dict(changed(protocol=version, novelty={"x": 1}))
+    assert raised.value.exit_code == 8
 
 
 @pytest.mark.parametrize(

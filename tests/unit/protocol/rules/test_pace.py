@@ -220,7 +220,7 @@ def test_an_unsound_pace_is_refused(spare, slow, reason):
         check_roster(change(seal, limit=Limit(Pace(seal.deadline, spare, slow), 0)), RUN, RUN.layout)
 
 
-def test_a_run_at_the_slowest_pace_has_only_the_released_forms_of_a_limit():
+def test_a_run_at_the_slowest_pace_has_only_the_plain_forms_of_a_limit():
     old = RUN.replace(round={"pace": "slowest"})
     seal = sealed(FAST, FAST, FAST, FAST / 20, run=old)
     assert isinstance(seal.limit, float)

@@ -20,7 +20,7 @@ PERMISSION = {"server": SERVER.peer_id, "expires": 1000, "changes": 3, "max_toke
 ids = (number.to_bytes(32) for number in itertools.count(1))
 
 
-def first_phase(protocol=7, **tuning):
+def first_phase(**tuning):
     rules = {"nodes": 4, "max_group": 8, "inner_steps": 20, "by": "tokens", "every": ROUND, "grace": 0.0}
     rules |= {"robust": True, "allowance": 1, "weight_cap": 20480, "first_lease": 160, "max_lease": 640}
     first = manifest(
@@ -30,10 +30,8 @@ def first_phase(protocol=7, **tuning):
         inner={"batch": 4, "lr": 0.02},
         codec={"name": "int8"},
         budget={"rounds": 100, "by": "tokens"},
-        access={"steerable": True},
     )
-    permission = {"tuning": PERMISSION | tuning} if protocol == 7 else {}
-    return Phase.first_of(first.replace(protocol=protocol, **permission).sign(OWNER))
+    return Phase.first_of(first.replace(tuning=PERMISSION | tuning).sign(OWNER))
 
 
 def base_of(phase, steps=10):
@@ -112,7 +110,7 @@ def test_bounds_refer_to_the_owners_settings_so_that_changes_cannot_creep():
 def test_a_newer_protocol_is_refused_instead_of_ending_every_node():
     phase = first_phase()
     good = phase.next_transition("set", [base_of(phase)], now=100)
-    newer = msgspec.structs.replace(good, manifest=good.manifest.replace("protocol = 7", "protocol = 99"))
+    newer = msgspec.structs.replace(good, manifest=good.manifest.replace("protocol = 13", "protocol = 99"))
     with pytest.raises(ManifestError, match="may not change the protocol"):
         phase.followed_by(newer, next(ids), SERVER.peer_id)
 
@@ -173,11 +171,9 @@ def test_no_line_of_the_servers_changes_outranks_the_owner():
 
 def test_runs_that_cannot_be_tuned_are_refused_by_name():
     with pytest.raises(ManifestError, match="a run with stages"):
-        staged_manifest(2).replace(access={"steerable": True}, tuning=PERMISSION)
-    with pytest.raises(ManifestError, match="began with protocol 7"):
-        after(first_phase(protocol=6), by=OWNER, tuning=PERMISSION)
+        staged_manifest(2).replace(tuning=PERMISSION)
     with pytest.raises(ManifestError, match="never changes"):
         first_phase(keep=["inner.lr"])
     first = first_phase(keep=["codec.name"]).manifest
     assert Manifest.from_toml(first.to_toml()) == first
-    assert "tuning" not in first_phase(protocol=6).manifest.to_toml()
+    assert "tuning" not in manifest().to_toml()

@@ -7,7 +7,6 @@ import pytest
 
 from atoll.protocol.base.errors import ManifestError, PeerMisbehaved, VersionError
 from atoll.protocol.phases.log import MAX_ANNOUNCEMENTS, PhaseLog
-from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import base_at
 from atoll.protocol.wire.delegation import Delegation, check_grant, grant
 from atoll.protocol.wire.identity import Ed25519Signer
@@ -17,7 +16,7 @@ from tests.simulated.lanes import staged_manifest
 from tests.simulated.swarm import manifest
 
 OWNER, ARCHIVE = (Ed25519Signer.from_seed(bytes([seed]) * 32) for seed in (1, 2))
-FIRST = manifest(access={"steerable": True}).sign(OWNER)
+FIRST = manifest().sign(OWNER)
 DELEGATION = Delegation(FIRST.run_id, ARCHIVE.peer_id, 100, 200)
 PAUSING = grant(DELEGATION, OWNER, pausing=True)
 
@@ -39,15 +38,6 @@ def log():
     return PhaseLog(FIRST, OWNER)
 
 
-def test_only_a_steerable_manifest_needs_protocol_4_and_takes_transitions():
-    plain = manifest()
-    assert (plain.protocol, FIRST.protocol) == (1, 4)
-    assert b"steerable" not in plain.canonical()
-    assert Manifest.from_toml(FIRST.to_toml()) == FIRST
-    with pytest.raises(ManifestError, match="cannot be changed"):
-        transition(PhaseLog(plain.sign(OWNER), OWNER))
-
-
 def test_a_phase_is_a_chain_of_its_own_that_continues_from_its_base(log):
     chain = changed(log, outer={"lr": 0.1}).manifest
     assert (chain.outer.lr, chain.phase, chain.first, chain.state.theta0) == (0.1, 1, FIRST, "00" * 32)
@@ -57,7 +47,7 @@ def test_a_phase_is_a_chain_of_its_own_that_continues_from_its_base(log):
 
 
 def test_each_stage_of_a_phase_has_its_own_id_base_and_folder():
-    first = staged_manifest(2).replace(access={"steerable": True}).sign(OWNER)
+    first = staged_manifest(2).sign(OWNER)
     phase = changed(PhaseLog(first, OWNER))
     chains = phase.manifest.chains
     assert tuple(chain.run_id for chain in chains) == phase.chain_ids
@@ -79,7 +69,6 @@ def test_a_rewind_may_start_from_an_earlier_phase(log):
     [
         ({"model": {"width": 3}}, "model cannot"),
         ({"state": {"chunk": 256}}, "state.chunk cannot"),
-        ({"access": {"steerable": False}}, "access.steerable cannot"),
         ({"access": {"admit": "ticket"}}, "ticket"),
         ({"data": {"source": "private"}}, "private"),
         ({"budget": {"rounds": 4}}, "nothing to train"),
@@ -158,7 +147,7 @@ def test_rival_transitions_have_the_same_winner_in_any_order(log):
 
 def test_settings_of_a_newer_protocol_are_kept_and_name_the_problem(log):
     good = transition(log)
-    newer = msgspec.structs.replace(good, manifest=good.manifest.replace("protocol = 4", "protocol = 99"))
+    newer = msgspec.structs.replace(good, manifest=good.manifest.replace("protocol = 13", "protocol = 99"))
     assert log.add(seal(newer, OWNER))
     assert isinstance(log.newest.error, VersionError)
     assert list(log.shared()) == [log.newest.id]

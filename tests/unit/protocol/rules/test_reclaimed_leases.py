@@ -128,7 +128,7 @@ def test_a_peer_knows_its_leases_ten_rounds_ahead_also_between_epochs():
             assert any(start <= lease.span.start < start + count for start, count in known[-11])
 
 
-def test_a_clogged_table_of_protocol_6_recovers_without_repeating_a_unit():
+def test_a_clogged_table_without_reclaiming_recovers_without_repeating_a_unit():
     chain = Chain(settings(10**9, reclaim=False))
     for first in range(0, 320, 32):
         chain.commit({f"old {first + number}": ROUND for number in range(32)})
@@ -166,7 +166,7 @@ def test_a_portion_does_not_earn_the_leases_of_a_fast_peer(rejected):
     assert granted["hoarder"] - counted <= LEASES_HELD * MAX_LEASE + 1.5 * granted["a"]
 
 
-@pytest.mark.parametrize("reclaim", [False, True], ids=["after protocol 6", "after a long absence"])
+@pytest.mark.parametrize("reclaim", [False, True], ids=["after a phase without reclaiming", "after a long absence"])
 def test_a_lone_peer_leases_although_only_returned_ranges_are_left(reclaim):
     chain = Chain(settings(4000, reclaim=reclaim))
     for _ in range(6):
