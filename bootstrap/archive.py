@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import atoll
 from atoll.protocol.base import units
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import ManifestError, PeerMisbehaved, StateError, UsageError, why_unreadable
@@ -25,7 +24,6 @@ if TYPE_CHECKING:
     from atoll.protocol.rules.manifest import Manifest
     from atoll.protocol.wire.delegation import Grant
     from atoll.protocol.wire.identity import Signer
-    from atoll.protocol.wire.transport import Transport
 
 MANIFEST_FILE = "manifest.toml"
 """The copy of the manifest in the state folder, with which ``atoll export`` and ``atoll verify`` read the folder."""
@@ -88,48 +86,6 @@ def check_archive(options: ArchiveOptions, manifest: Manifest, signer: Signer) -
         read_delegation(options.delegation, manifest, signer)
 
 
-def open_archive(
-    transport: Transport,
-    signer: Signer,
-    manifest: Manifest,
-    folder: Path,
-    options: ArchiveOptions,
-    *,
-    files: Path | None,
-    events: Events,
-    subfolder: str = "",
-) -> Archive:
-    """Open the archive in a state folder.
-
-    Args:
-        transport: The network.
-        signer: The bootstrap peer's identity.
-        manifest: The run's manifest.
-        folder: The state folder.
-        options: The archive's settings.
-        files: The folder of the files that the manifest pins.
-        events: Receives the archive's events.
-        subfolder: Where in the state folder the archive of a pipeline stage is kept.
-    """
-    from atoll.protocol.archive.archive import Archive
-
-    delegation = delegation_in(folder, options, manifest, signer)
-    archive = Archive.open(
-        transport,
-        signer,
-        manifest,
-        folder / subfolder,
-        events=events,
-        budget=options.budget,
-        delegation=delegation,
-        anchor_every=options.anchor_every,
-        version=atoll.__version__,
-        initial=lambda: None if files is None else pinned_initial(manifest, files),
-    )
-    keep_manifest(folder, manifest)
-    return archive
-
-
 def keep_manifest(folder: Path, manifest: Manifest) -> None:
     """Copy the run's manifest into a state folder, after the folder is known to belong to this run."""
     if not (folder / MANIFEST_FILE).exists():
@@ -137,10 +93,10 @@ def keep_manifest(folder: Path, manifest: Manifest) -> None:
 
 
 def check_folder(folder: Path, manifest: Manifest) -> None:
-    """Raise :class:`StateError` if a folder is the archive of another steerable run, whose first store may be gone."""
+    """Raise :class:`StateError` if a folder is the archive of another run, whose first store may be gone."""
     with contextlib.suppress(ManifestError):
         kept = manifest.load(folder / MANIFEST_FILE)
-        if kept.is_steerable and kept.run_id != manifest.run_id:
+        if kept.run_id != manifest.run_id:
             raise StateError(
                 f"{folder} holds the state of run {kept.run_id.hex()[:12]}, this is run {manifest.run_id.hex()[:12]}; "
                 "choose another folder with --state"
@@ -182,7 +138,7 @@ def describe_archive(archive: Archive, options: ArchiveOptions, folder: Path) ->
     with contextlib.suppress(UsageError):
         given = read_delegation(path, archive.peer.manifest, archive.peer.signer)
         expires, powers = given.delegation.expires, "anchor"
-        if may_pause(given, archive.peer.signer, archive.peer.manifest.owner) and archive.peer.manifest.is_steerable:
+        if may_pause(given, archive.peer.signer, archive.peer.manifest.owner):
             powers = "anchor, and to pause on divergence,"
         until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(min(expires, 1 << 35)))
         anchors = f"its delegation to {powers} {'ends' if expires > time.time() else 'ended'} on {until}"

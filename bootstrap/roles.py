@@ -23,14 +23,14 @@ from atoll.protocol.membership.names import NameBook
 from atoll.protocol.phases.disks import FolderDisks
 from atoll.protocol.phases.gossip import PhaseGossip
 from atoll.protocol.pipeline.network import ScopedTransport, phase_prefix
-from atoll.protocol.rules.phases import Phase
+from atoll.protocol.rules.phases import UPGRADE_ADVICE, Phase
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import GENESIS
 from atoll.protocol.wire.peer_records import Record, bucket_of, dht_key, seal_record
 from atoll.protocol.wire.transport import Transport
 
 from .anchors import EXPIRES_IN, PUBLISH_EVERY, AnchorKeeper
-from .archive import ArchiveOptions, archive_events, delegation_in, describe_archive, pinned_initial
+from .archive import ArchiveOptions, delegation_in, describe_archive, pinned_initial
 from .chains import ChainKeepers
 from .run_archive import RunArchive, Settings, running
 
@@ -42,7 +42,7 @@ Duty = Callable[[], Coroutine[Any, Any, None]]
 
 @dataclass
 class Roles:
-    """Serves the newest phase of a run. A run that is not steerable has only its first."""
+    """Serves the newest phase of a run."""
 
     gossip: PhaseGossip
     signer: Signer
@@ -70,7 +70,7 @@ class Roles:
                 await asyncio.sleep(0.2)
             self.log.write("state", state="serving")
         duties = [self._serve_phases(), self._until_removed()]
-        if self.options is not None and self.gossip.log.first.is_steerable:
+        if self.options is not None:
             duties.append(self._archive_phases(self.options))
         async with running(*duties) as tasks:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -109,6 +109,8 @@ class Roles:
             phase = self.gossip.log.newest
             if phase.error is not None:
                 self.warn(f"{phase.error}. Until then, this peer only passes on the run's changes")
+            elif phase.needs_upgrade and phase.state == "running":
+                self.warn(UPGRADE_ADVICE)
             if phase.transition is not None and self.options is None:  # An archive reports the phase itself.
                 self.log.write("phase", **phase.event_fields)
             async with contextlib.AsyncExitStack() as stack:
@@ -128,10 +130,8 @@ class Roles:
     async def _start(self, phase: Phase, stack: contextlib.AsyncExitStack) -> list[Duty]:
         """Start the services of a phase, which ``stack`` ends, and return the functions to run as tasks."""
         manifest, options, signer = phase.manifest, self.options, self.signer
-        transport, first = self.gossip.transport, self.gossip.log.first
-        if first.is_steerable:
-            transport = ScopedTransport(transport, phase_prefix(manifest))
-            stack.push_async_callback(transport.close)
+        transport = ScopedTransport(self.gossip.transport, phase_prefix(manifest))
+        stack.push_async_callback(transport.close)
         is_running = phase.state == "running" and phase.error is None
         keeper = None
         if is_running and (options is None or manifest.stage_manifests):  # Otherwise the archive has the anchors.
@@ -151,15 +151,11 @@ class Roles:
         if keeper is not None or options is None:  # Otherwise the archive's record is the phase's.
             duties.append(partial(publish, phase.id, signer, transport, keeper, self.log))
         if phase.number:
-            duties.append(partial(publish, first.run_id, signer, transport, None, self.log))
-        chains, note = ChainKeepers(transport, signer, manifest, self.folder, keeper), ""
-        if options is None and is_running:
-            note = await chains.keep_anchors(self.log)
-        elif options is not None and not first.is_steerable:
-            note = await chains.archive(options, archive_events(self.log.write, self.warn), stack, self.pinned)
-        if options is None or not first.is_steerable:
-            self._announce(note)
-        return [*duties, partial(self._look_at_records, chains), *chains.duties]
+            duties.append(partial(publish, phase.first.run_id, signer, transport, None, self.log))
+        chains = ChainKeepers(transport, signer, manifest, self.folder, keeper)
+        if options is None:
+            self._announce(await chains.keep_anchors(self.log) if is_running else "")
+        return [*duties, partial(self._look_at_records, chains)]
 
     def _announce(self, note: str) -> None:
         self.notes = [note] if note else []

@@ -1,4 +1,4 @@
-"""The archive of a steerable run: it follows the newest phase, and keeps and serves the history of all others."""
+"""The archive of a run: it follows the newest phase, and keeps and serves the history of all others."""
 
 from __future__ import annotations
 

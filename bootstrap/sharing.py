@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from atoll.protocol.archive.upload import RESERVE, Table, UploadServer
 from atoll.protocol.base.errors import AtollError, DataChanged, DataError, UsageError
+from atoll.protocol.base.retry import RetryDelay
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.data_pieces import (
@@ -94,7 +95,7 @@ class FirstData(NamedTuple):
 
 def awaits_local_data(first: Manifest) -> bool:
     """Return whether a run begins without local data, and may get some later."""
-    return first.is_steerable and first.data.get("source") not in (*LOCAL_SOURCES, "private")
+    return first.data.get("source") not in (*LOCAL_SOURCES, "private")
 
 
 async def find_first_data(
@@ -113,7 +114,7 @@ async def find_first_data(
         if is_further_server:  # The data comes from the other bootstrap peers.
             return FirstData()
         # The owner can give new data only to a live run, so a peer that has served it before starts anyway.
-        if isinstance(error, DataChanged) and first.is_steerable and (run.folder / ADDRESS_FILE).exists():
+        if isinstance(error, DataChanged) and (run.folder / ADDRESS_FILE).exists():
             return FirstData(changed_file=error.file)
         raise
 
@@ -225,19 +226,19 @@ class PhaseFiles:
 
     async def obtain(self, data: Table, peers: Callable[[], Sequence[PeerId]], warn: Callable[[str], None]) -> None:
         """Serve the files of a phase. What this machine lacks is requested from ``peers`` until it has arrived."""
-        pause = RETRY[0]
+        delays = RetryDelay(*RETRY)
         while data.get("source") in (*LOCAL_SOURCES, "hub"):
             try:
                 await self._obtain(data, peers())
                 return
             except (AtollError, OSError) as error:
+                pause = delays.next()
                 if pause == RETRY[0]:
                     warn(
                         f"this peer cannot serve the data of the run's current phase yet ({error}); repeat "
                         "`atoll run set --data`, or start a bootstrap peer that shares the data"
                     )
             await asyncio.sleep(pause)
-            pause = min(2 * pause, RETRY[1])
 
     async def _obtain(self, data: Table, peers: Sequence[PeerId]) -> None:
         async def fetch(digest: str, limit: int) -> None:

@@ -16,10 +16,7 @@ async def share_data(server: Server) -> None:
         data.served.add(first.data.get("files"))
     if found.changed_file is not None:
         data.report_changed(first.data, found.changed_file)
-    if first.is_steerable:
-        await data.start(server.run.signer, first)
-    else:
-        data.serve_stored()
+    await data.start(server.run.signer, first)
     server.keep(data.watch.run())
     server.sources.is_data_shared = server.options.share_data is not None
     server.sources.has_changed_data = lambda: data.has_changed(server.run.phases.newest.manifest.data)

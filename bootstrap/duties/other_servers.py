@@ -38,7 +38,7 @@ async def _report_lost(server: Server) -> None:
         heard_at = {peer: heard_at.get(peer, now) if peer in silent else now for peer in address.peer_ids}
         lost = {peer for peer, moment in heard_at.items() if now - moment >= LOST_AFTER}
         newly_lost = lost - reported
-        if newly_lost and phases.first.is_steerable and not transport.admission.is_shut_out:
+        if newly_lost and not transport.admission.is_shut_out:
             gone = [text for text in address.peers if peer_of(text) in lost]
             remaining = [text for text in address.peers if peer_of(text) not in lost]
             cause = f"no answer from the server {', '.join(gone)} for {LOST_AFTER:g} s"

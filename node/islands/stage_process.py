@@ -12,20 +12,15 @@ from atoll.node.models.data_config import DataConfig
 from atoll.node.models.staged import StagedSpec
 from atoll.node.training.options import DeviceOptions, had_gpu
 from atoll.protocol.averaging.island import Run
-from atoll.protocol.base.child_process import STDERR_TAIL
 from atoll.protocol.pipeline.compute import Compute, Spans, StepShape
 from atoll.protocol.rules.manifest import Manifest, StageManifest
 
-from .trainer.base_supervisor import START_TIMEOUT, Log
+from .trainer.base_supervisor import Log
 from .trainer.channel import Stage
 from .trainer.lease_gate import Feed
 from .trainer.restarts import Restarts
 from .trainer.stage_supervisor import StageSupervisor
-from .trainer.watchdog import LIMIT_IN_STEPS, SLACK
 from .trainer_config import TrainerConfig
-
-START_WITHIN, LEAST_PATIENCE, PATIENCE_FACTOR, LAST_WORDS = START_TIMEOUT, SLACK, LIMIT_IN_STEPS, STDERR_TAIL
-"""The released names of limits that all trainers share."""
 
 
 def step_shape(manifest: StageManifest) -> StepShape:

@@ -561,9 +561,7 @@ def _unplanned_batch(samples: float, planned: int) -> str:
 
 def _lossy_buffers(manifest: Manifest) -> str:
     """Return the warning for a run whose codec can erase the changes of small buffers."""
-    remedy = "create the run again, without state.exact = 0 and with this version of atoll"
-    if manifest.is_steerable:
-        remedy = f"run `atoll run set ADDRESS codec.name=float32 --key owner.key`, or {remedy}"
+    remedy = "run `atoll run set ADDRESS codec.name=float32 --key owner.key`, or create the run again without state.exact = 0"
     return (
         f"this run sends the model's buffers as {manifest.codec.name}, which can erase small ones beside large ones, "
         f"such as the BatchNorm statistics of unscaled inputs, and then spoils results in eval mode; ask the organiser "

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from atoll.protocol.pipeline.whole import StageState
 from atoll.protocol.rules.phases import Phase
 
 from .obstacles import Backoff, Obstacle
@@ -30,6 +31,9 @@ async def live(session: Session, participant: Participant) -> None:
                     # The trainer and the data stay. The next attempt replaces whichever no longer suits the settings.
                     situation = await phases.enter_newest()
                     backoff = Backoff()  # The change may have mended what was lacking.
+                case Situation.OUTDATED:
+                    # Nobody trains until the organiser upgrades the run. If it has finished, this returns FINISHED.
+                    situation = await phases.until_changed(phases.await_upgrade(participant))
                 case Situation.READY:
                     # This is where the node trains. One attempt can last for the whole run.
                     situation = await phases.until_changed(participant.attempt())
@@ -55,7 +59,10 @@ async def live(session: Session, participant: Participant) -> None:
 
 
 async def follow(
-    session: Session, run_phase: Callable[[], Awaitable[None]], on_idle: Callable[[Phase], Awaitable[None]]
+    session: Session,
+    run_phase: Callable[[], Awaitable[None]],
+    on_idle: Callable[[Phase], Awaitable[None]],
+    on_last_state: Callable[[StageState], Awaitable[None]] | None = None,
 ) -> None:
     """Do :func:`live` for a peer that neither rests nor waits for what it lacks, such as an export or a user's loop."""
 
@@ -66,5 +73,9 @@ async def follow(
 
         async def on_idle(self, phase: Phase) -> None:
             await on_idle(phase)
+
+        async def on_last_state(self, chain: Session, state: StageState) -> None:
+            if on_last_state is not None:
+                await on_last_state(state)
 
     await live(session, Follower())

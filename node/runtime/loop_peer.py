@@ -49,6 +49,7 @@ from atoll.node.sizing.writes import saving_every
 from atoll.protocol.base.errors import AtollError, ConfigError, NetworkError, ResourceError
 from atoll.protocol.base.shutdown import aside, run_to_end
 from atoll.protocol.engine.peer import Peer
+from atoll.protocol.pipeline.whole import StageState
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.position import Position
 from atoll.protocol.wire.messages import better
@@ -57,6 +58,7 @@ from .batch_check import BatchCheck
 from .checks.preflight import has_to_compile, prepare
 from .contributors import names_of
 from .duties.stay_awake import stay_awake_while
+from .exporter import Exporter
 from .life import follow
 from .names import public_name
 from .own_pc.sleep_lock import SleepLock
@@ -229,10 +231,18 @@ class LoopPeer:
                 self._is_current.set()
                 await export_base(session, session.folder / "checkpoints", state)
 
+        async def on_last_state(state: StageState) -> None:
+            exporter = Exporter(session, session.folder / "checkpoints")
+            await exporter.write(state.position, state.params, state.digest.hex())
+            await island.set_head(state.position.head.outer_step, state.params)
+            island.finish()
+            self._is_stopped = True
+            self._is_current.set()
+
         self._session = session
         comparing = self._spawn(lambda: batches.run(lambda: self._names))
         try:
-            await follow(session, run_phase, on_idle)
+            await follow(session, run_phase, on_idle, on_last_state)
         finally:
             comparing.cancel()
         if self._is_over:
@@ -294,7 +304,7 @@ class LoopPeer:
         # At the end of the run the peer stays until the others have the last commit, and then stops by itself.
         if not self._is_over:
             signal.raise_signal(signal.SIGTERM)
-        elif self._session is not None and self._session.steering is not None and not self._is_stopped:
+        elif self._session is not None and self._session.phase.state != "stopped":
             self._session.steering.follower.stop()  # An extension needs a loop.
 
     async def _answer_all(self, island: LoopIsland) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -14,11 +14,9 @@ from atoll.protocol.engine.peer import Peer
 from atoll.protocol.pipeline.whole import Assembly, StageState, WholeModel
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.position import Position
-from atoll.protocol.wire.transport import PeerId
 
-from .exporter import Waiting
 from .peer_runner import PeerOptions, PeerRunner, build_peer, open_peer
-from .session import Session, open_chains
+from .session import Session
 
 
 class ModelFollower:
@@ -75,48 +73,11 @@ class ModelFollower:
             self.peers[0] = runner.peer
             yield runner
 
-    async def observe(
-        self,
-        run_peer: Callable[..., Awaitable[None]],
-        *beside: Coroutine[Any, Any, None],
-        afterwards: Callable[[Waiting], Coroutine[Any, Any, None]],
-        grace: float = 0.0,
-        name: str = "observer",
-    ) -> None:
-        """Follow the run until it ends or a signal arrives. This is the released form of :meth:`open_peers`.
-
-        Args:
-            run_peer: Runs the peers. See :func:`.peer_runner.run_peer`.
-            beside: Passed to ``run_peer``.
-            afterwards: Passed to ``run_peer``.
-            grace: Not needed, because ``run_peer`` gives all peers the same time to leave.
-            name: The public name.
-        """
-        await run_peer(
-            self.stages[0],
-            None,
-            *beside,
-            name=name,
-            ask=True,
-            afterwards=afterwards,
-            on_peer=partial(self.peers.__setitem__, 0),
-            on_head=partial(self._on_head, 0),
-            others=self._further_peers(name),
-        )
-
 
 async def base_model(session: Session, phase: Phase) -> WholeModel:
     """Return the model from which the session's phase starts, waiting until some peer has it."""
-    assert session.steering is not None
     states = []
     for index, base in enumerate(phase.bases):
         params = (await session.steering.follower.base(index)).params
         states.append(StageState(Position(base.head, base.cursor, base.tokens), base.digest, params))
     return WholeModel.of(phase.manifest, states)
-
-
-def open_stages(
-    session: Session, bootstrap: Sequence[PeerId], timeout: float
-) -> contextlib.AbstractAsyncContextManager[list[Session]]:
-    """Like :func:`.session.open_chains`, but yield no session in a run without stages."""
-    return open_chains(session, bootstrap, timeout) if session.manifest.stage_manifests else contextlib.nullcontext([])

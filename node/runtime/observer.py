@@ -20,7 +20,7 @@ from atoll.protocol.archive.results import VALIDATION
 from atoll.protocol.base.errors import AtollError, Lack, UsageError
 from atoll.protocol.base.shutdown import aside, ending
 from atoll.protocol.base.vectors import Floats
-from atoll.protocol.pipeline.whole import WholeModel
+from atoll.protocol.pipeline.whole import StageState, WholeModel
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.address import RunAddress
 
@@ -64,12 +64,13 @@ class _Observer(Participant):
         self._evaluator: Any = None
         self._evaluated: object = None  # The [data] table that the evaluator scores on.
         self._is_first = True
+        self._last_states: dict[int, StageState] = {}
         self._rest = Rest(session)
         self._duty = AuditDuty(session, ObserverEquipment(session, options, lambda: self._evaluator))
         session.auditing = self._duty.attending
 
     def _waiting_for(self, fetching: Lack) -> AbstractContextManager[None]:
-        return outlasting(self._session, fetching, has_worked=not self._is_first and self._session.steering is not None)
+        return outlasting(self._session, fetching, has_worked=not self._is_first)
 
     def _on_data_fault(self, error: AtollError | None) -> None:
         self._rest.block(None if error is None else obstacle_of(error, self._session, Lack.DATA))
@@ -90,7 +91,7 @@ class _Observer(Participant):
             check_helping(session.manifest, options.caps)
         except UsageError as error:  # Only a later phase gets here, and the next may take helpers again.
             raise Obstacle(Lack.OTHER, error) from None
-        bootstrap = session.bootstrap(RunAddress.parse(options.address).peer_ids)
+        bootstrap = session.bootstrap()
         with self._waiting_for(Lack.MODEL):
             await stack.enter_async_context(open_chains(session, bootstrap, options.timeout))
         await aside(partial(prepare, session.folder, manifest=session.manifest))
@@ -101,7 +102,7 @@ class _Observer(Participant):
             with self._waiting_for(Lack.DATA):
                 async with open_data(session, bootstrap, options.data_cache) as feed:
                     if feed is not None:
-                        feed.on_fault = None if session.steering is None else self._on_data_fault
+                        feed.on_fault = self._on_data_fault
                         await feed.prepare_validation()
                 self._evaluator = await self._start_evaluator()
             self._evaluated = session.manifest.data
@@ -117,7 +118,7 @@ class _Observer(Participant):
             for _ in range(math.ceil(seconds / ALIVE_EVERY)):
                 show_alive(session, obstacle.lack.value, session.store.seen)
                 await asyncio.sleep(min(seconds, ALIVE_EVERY))
-        has_ended = session.phases is not None and all(map(session.phases.has_ended, session.manifest.chains))
+        has_ended = all(map(session.phases.has_ended, session.manifest.chains))
         return Situation.FINISHED if has_ended else Situation.READY
 
     async def on_idle(self, phase: Phase) -> None:
@@ -132,8 +133,9 @@ class _Observer(Participant):
         if phase.state != "stopped":
             return
         due = [job for job in self._jobs if job.is_due(phase.outer_step, is_last=True)]
+        can_evaluate = bool(options.every) and not phase.needs_upgrade  # Only today's data can be read.
         # An observer that has seen the run train may still be evaluating. Its server starts it again for the prompts.
-        is_asked = self._is_first and bool(options.every) and has_unanswered_prompts(session.folder)
+        is_asked = self._is_first and can_evaluate and has_unanswered_prompts(session.folder)
         if not due and not is_asked:
             return
         if not session.manifest.stage_manifests:  # This process may have seen no running phase.
@@ -151,7 +153,7 @@ class _Observer(Participant):
         losses = Losses()
         for job in due:
             job.offer(whole, losses)
-        if not options.every or not any(job.needs_loss for job in due):
+        if not can_evaluate or not any(job.needs_loss for job in due):
             losses.cancel()
         try:
             if is_asked or not losses.done():
@@ -160,10 +162,21 @@ class _Observer(Participant):
         finally:
             losses.cancel()
 
+    async def on_last_state(self, chain: Session, state: StageState) -> None:
+        """Offer the jobs the last model, without a loss, because only today's data can be read."""
+        manifest = self._session.manifest
+        self._last_states[chain.stage] = state
+        due = [job for job in self._jobs if job.is_due(state.position.head.outer_step, is_last=True)]
+        if due and len(self._last_states) == len(manifest.chains):
+            states = [self._last_states[index] for index in sorted(self._last_states)]
+            whole = await aside(partial(WholeModel.of, manifest, states))
+            for job in due:
+                job.offer(whole)
+
     async def _evaluate_after_stop(self, whole: WholeModel, losses: Losses, *, is_asked: bool) -> None:
         """Measure the last model of a stopped run if ``losses`` are awaited, and answer prompts if ``is_asked``."""
         session, options = self._session, self._options
-        bootstrap = session.bootstrap(RunAddress.parse(options.address).peer_ids)
+        bootstrap = session.bootstrap()
         try:
             async with asyncio.timeout(LOSS_WITHIN), open_data(session, bootstrap, options.data_cache) as feed:
                 if feed is not None:

@@ -26,6 +26,7 @@ from atoll.protocol.base.errors import (
     ResourceError,
     TicketRefused,
 )
+from atoll.protocol.base.retry import RetryDelay
 
 if TYPE_CHECKING:
     from .session import Session
@@ -63,15 +64,14 @@ class Backoff:
 
     def __init__(self) -> None:
         self._clock = asyncio.get_running_loop().time
-        self._delay = RETRY_DELAY
+        self._delay = RetryDelay(RETRY_DELAY, MAX_RETRY_DELAY)
         self._tried_at = self._clock()
 
     def next_delay(self) -> float:
         """Return the seconds to wait after an obstacle."""
-        has_recovered = self._clock() - self._tried_at > RECOVERED_AFTER
-        delay = RETRY_DELAY if has_recovered else self._delay
-        self._delay = min(2 * delay, MAX_RETRY_DELAY)
-        return delay
+        if self._clock() - self._tried_at > RECOVERED_AFTER:
+            self._delay.reset()
+        return self._delay.next()
 
     def note_retry(self) -> None:
         """Note that a wait is over. The time spent waiting is no sign of a recovery."""
@@ -114,8 +114,6 @@ def outlasting(session: Session, fetching: Lack = Lack.OTHER, *, has_worked: boo
 
 
 def _can_organiser_mend(error: AtollError, session: Session, fetching: Lack) -> bool:
-    if session.steering is None:
-        return False
     if isinstance(error, DataError):
         return not _is_about_own_files(error, session)
     if isinstance(error, ModelUnavailable):

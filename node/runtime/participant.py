@@ -8,9 +8,11 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from atoll.protocol.pipeline.whole import StageState
     from atoll.protocol.rules.phases import Phase
 
     from .obstacles import Obstacle
+    from .session import Session
 
 
 class Situation(Enum):
@@ -24,12 +26,17 @@ class Situation(Enum):
     """The node's owner needs the machine, or the group is full."""
     IDLE = auto()
     """The organiser has paused or stopped the run."""
+    OUTDATED = auto()
+    """The run has the rules of an earlier protocol, and waits for its organiser's upgrade."""
     FINISHED = auto()
     """The run is over, or this process was asked to end."""
 
 
 class Participant(ABC):
     """A node, an observer or another peer that follows a run. The defaults suit one that never rests or waits."""
+
+    stays_after_end = False
+    """Whether the peer keeps serving a run that has finished."""
 
     def living(self) -> contextlib.AbstractAsyncContextManager[None]:
         """Wrap the whole loop, and release at its end whatever has been kept between attempts."""
@@ -45,7 +52,10 @@ class Participant(ABC):
 
     @abstractmethod
     async def on_idle(self, phase: Phase) -> None:
-        """Free the device when the run is paused or stopped, and do the last work after a stop."""
+        """Free the device when the run is paused, stopped or outdated, and do the last work after a stop."""
+
+    async def on_last_state(self, chain: Session, state: StageState) -> None:  # noqa: B027 - an export has no use for it
+        """Use the result of a chain that has finished under an earlier protocol, and so gets no :meth:`attempt`."""
 
     async def release_device(self) -> None:  # noqa: B027 - only a node holds a trainer
         """End the trainer, and keep its optimizer's state for the next one."""

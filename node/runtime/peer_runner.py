@@ -36,7 +36,7 @@ from .duties import (
 from .duties.divergence import divergence_detector, note_progress
 from .duties.identity import IdentityCheck
 from .duties.progress import ProgressReporter
-from .exporter import Exporter, Waiting
+from .exporter import Exporter
 from .options import Finish
 from .session import Session
 
@@ -155,7 +155,7 @@ async def open_peer(
         witnesses=witnesses,
     )
     running.peers = [peer, *others]
-    if options.asks_reachability and session.steering is not None:
+    if options.asks_reachability:
         for each in running.peers:
             each.set_reachable(session.steering.is_reachable)
     if options.on_peer is not None:
@@ -222,9 +222,7 @@ class PeerRunner:
 
     def on_signal(self) -> None:
         self._signalled.set()
-        steering = self._running.session.steering
-        if steering is not None:
-            steering.follower.stop()
+        self._running.session.steering.follower.stop()
         self._stop_peers()
 
     async def close(self) -> None:
@@ -249,48 +247,6 @@ class PeerRunner:
     def _stop_peers(self) -> None:
         for peer in self._running.peers:
             peer.stop()
-
-
-async def run_peer(
-    session: Session,
-    island: Island | None,
-    *beside: Coroutine[Any, Any, None],
-    name: str,
-    export: Path | None = None,
-    finish: Finish = Finish.exit,
-    reachable: bool = True,
-    ask: bool = False,
-    keep_every: float = 0.0,
-    keep_contributions: int = 0,
-    on_peer: Callable[[Peer], None] | None = None,
-    on_head: OnHead | None = None,
-    afterwards: Callable[[Waiting], Coroutine[Any, Any, None]] | None = None,
-    over: Callable[[], None] | None = None,
-    make_peer: Callable[..., Peer] = Peer,
-    others: Sequence[Peer] = (),
-) -> None:
-    """Run a peer until the run ends or a signal arrives. This is the released form of :func:`open_peer`."""
-    options = PeerOptions(
-        name=name,
-        export=export,
-        finish=finish,
-        is_reachable=reachable,
-        asks_reachability=ask,
-        keep_every=keep_every,
-        keep_contributions=keep_contributions,
-        make_peer=make_peer,
-        on_peer=on_peer,
-        on_head=on_head,
-        on_finished=over,
-    )
-    with contextlib.ExitStack() as stack:
-        for work in beside:
-            stack.callback(work.close)  # It may never start.
-        async with open_peer(session, island, options, others) as runner:
-            for work in beside:
-                runner.depend_on(work)
-            if await runner.run() and afterwards is not None:
-                await afterwards(runner.wait)
 
 
 class _Output:

@@ -127,8 +127,6 @@ async def download_weights(
         progressed_at = time.monotonic()
 
         async def newest() -> Checkpoint:
-            if session.steering is None:
-                return await download_model(session, bootstrap, timeout)
             return await download_newest(session, bootstrap, timeout, lambda: time.monotonic() - progressed_at)
 
         return await (newest() if choose is None else choose(session, bootstrap, newest))
@@ -144,7 +142,7 @@ async def fetch_stage_files(session: Session, phase: Phase, bootstrap: Sequence[
 async def download_newest(
     session: Session, bootstrap: Sequence[PeerId], timeout: float, stalled_for: Callable[[], float]
 ) -> Checkpoint:
-    """Return the weights of a steerable run's newest phase. For a paused or stopped run, they are its base.
+    """Return the weights of the run's newest phase. For a paused or stopped run, they are its base.
 
     Args:
         session: The session of the whole run.
@@ -155,21 +153,20 @@ async def download_newest(
     Raises:
         NetworkError: No peer serves a trained state.
     """
-    assert session.steering is not None
     follower, found = session.steering.follower, list[Checkpoint]()
 
     async def run_phase() -> None:
-        found.append(await download_model(session, session.bootstrap(bootstrap), timeout))
+        found.append(await download_model(session, session.bootstrap(), timeout))
         follower.stop()
 
     async def on_idle(phase: Phase) -> None:
         if not phase.outer_step:
             raise NetworkError(f"the run was {phase.state} before its first outer step, so it has no trained weights")
-        if (finder := await pause_finder(session, session.bootstrap(bootstrap))) is not None:
+        if (finder := await pause_finder(session, session.bootstrap())) is not None:
             await finder.check_named_state()
         whole = await base_model(session, phase)
         await fetch_stage_files(session, phase, bootstrap, timeout)
-        found.append(await whole_checkpoint(session, phase, whole, session.bootstrap(bootstrap)))
+        found.append(await whole_checkpoint(session, phase, whole, session.bootstrap()))
         follower.stop()
 
     # The follower waits for a base for ever. A running chain notices a stall first, and knows more about its cause.
@@ -273,7 +270,7 @@ async def _state_at(outer_step: int, chain: Session, peer: Peer) -> StageState:
         if await offload(stored) is None:
             with contextlib.suppress(TransportError):
                 await _fetch_from(outer_step, peer)
-        if await offload(stored) is None and chain.steering is not None and not store.has_start:
+        if await offload(stored) is None and not store.has_start:
             await chain.steering.follower.fetch_start(peer)  # That step precedes the phase's checkpoints.
             with contextlib.suppress(TransportError):
                 await _fetch_from(outer_step, peer)

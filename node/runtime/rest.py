@@ -217,7 +217,7 @@ class Rest:
             self.set(STANDBY, reason, state)
 
     def _knows_ending(self, chain: Manifest) -> bool:
-        return self._session.phases is not None and self._session.phases.has_ended(chain)
+        return self._session.phases.has_ended(chain)
 
     async def _save_traffic(self) -> None:
         """Stay off the network, except for a short look now and then, while the traffic cap holds."""

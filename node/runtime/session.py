@@ -43,7 +43,6 @@ from atoll.protocol.sync.files import FileServer
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.passes import Passes
-from atoll.protocol.wire.peer_records import published_name
 
 from .fetching.model_download import fetch_model
 
@@ -72,13 +71,15 @@ MANIFEST_FILE = "manifest.toml"
 
 @dataclass
 class Steering:
-    """What the session of a steerable run and those of its chains share across phases."""
+    """What the session of a run and those of its chains share across phases."""
 
     follower: PhaseFollower
     transport: HivemindTransport
     """The transport of the phase that is running."""
     data_of: Callable[[Manifest], DataConfig] | None
     """Returns a phase's data with this machine's paths. It is None for a peer that reads no data."""
+    timeout: float = 60.0
+    """Seconds without progress after which a file counts as unavailable."""
     models: list[AnyModelConfig] = field(default_factory=list)
     """The models and stages whose files this process has fetched."""
     is_reachable: bool = True
@@ -112,8 +113,7 @@ class Session:
     """The number of the chain to which this session is narrowed."""
     chains: list[Session] = field(default_factory=list)
     """The sessions of the chains that are open now. The list changes, as when a node moves to another stage."""
-    steering: Steering | None = None
-    """None unless the run can be changed while it runs."""
+    steering: Steering = field(kw_only=True)
     base: Callable[[], Floats | GlobalState] | None = None
     """For a chain of a later phase, reads the state from which it starts."""
 
@@ -148,21 +148,22 @@ class Session:
     @property
     def phase(self) -> Phase:
         """The phase that this peer is in."""
-        return Phase.first_of(self.manifest) if self.steering is None else self.steering.follower.phase
+        return self.steering.follower.phase
 
     @property
-    def phases(self) -> PhaseLog | None:
-        """The run's transitions and announcements, if it is steerable."""
-        return None if self.steering is None else self.steering.follower.gossip.log
+    def phases(self) -> PhaseLog:
+        """The run's transitions and announcements."""
+        return self.steering.follower.gossip.log
 
     @property
     def phase_transport(self) -> HivemindTransport:
         """The transport on which the chains of the current phase are opened."""
-        return self.transport if self.steering is None else self.steering.transport
+        return self.steering.transport
 
-    def bootstrap(self, given: Sequence[PeerId]) -> Sequence[PeerId]:
-        """Return the bootstrap peers: those ``given`` in the run's address, and any that the organiser has added."""
-        return given if self.steering is None else self.steering.follower.gossip.bootstrap
+    def bootstrap(self, given: Sequence[PeerId] = ()) -> Sequence[PeerId]:
+        """Return the bootstrap peers: those of the run's address, and any that the organiser has added."""
+        # TEMPORARY: `given` is unused
+        return self.steering.follower.gossip.bootstrap
 
     @asynccontextmanager
     async def attending(self, peer: Peer) -> AsyncIterator[None]:
@@ -173,8 +174,7 @@ class Session:
                 await stack.enter_async_context(self.run.attending(peer))
             if self.auditing is not None:
                 await stack.enter_async_context(self.auditing(peer))
-            if self.steering is not None:
-                await stack.enter_async_context(self.steering.follower.attending(peer))
+            await stack.enter_async_context(self.steering.follower.attending(peer))
             yield
 
     def event(self, event: str, /, **fields: Any) -> None:
@@ -200,10 +200,9 @@ def check_admitted(manifest: Manifest, peer: str, folder: Path, passes: Passes |
     """Raise :class:`NetworkError` if this peer is banned, or the manifest's access list leaves it out."""
     check_not_banned(manifest, peer, passes)
     if not manifest.admits(peer, passes):
-        address = "" if manifest.is_steerable else "the new address and "
         raise NetworkError(
             f"the run {manifest.name} admits only listed peers, and {peer} is not among them; ask its organiser to add "
-            f"this peer id, and start again with {address}--state {shlex.quote(str(folder))}, which holds this identity"
+            f"this peer id, and start again with --state {shlex.quote(str(folder))}, which holds this identity"
         )
 
 
@@ -239,9 +238,8 @@ async def open_chain(
             store=open_store(stack, session.folder, manifest, session.log) if stage else session.store,
             chains=[],
         )
-        if chain.model != session.model or session.steering is not None:
-            await fetch_model_files(chain, bootstrap, timeout, check)
-        if session.steering is not None and manifest.phase:
+        await fetch_model_files(chain, bootstrap, timeout, check)
+        if manifest.phase:
             chain.event("preparing", task="base")
             chain.base = await session.steering.follower.prepare(manifest, chain.store)
         chain.transport = cast("HivemindTransport", network.chain(manifest))
@@ -298,7 +296,7 @@ async def fetch_model_files(
         if check is not None:
             session.event("preparing", task="model")
 
-    fetched = session.steering.models if session.steering is not None else []
+    fetched = session.steering.models
     if session.model in fetched:
         await check_host()
         return
@@ -399,12 +397,6 @@ def started(session: Session, name: str, device: str) -> None:
         rounds=session.manifest.outer_steps,
         **padding,
     )
-    if name and (published := published_name(name)) != name:
-        session.event(
-            "warning",
-            message=f"the others see this node as '{published}', because atoll 0.7.0 and earlier may ignore a node "
-            "whose name has characters from after Unicode 14; choose another --name to avoid the question mark",
-        )
 
 
 def log_exit(session: Session) -> None:

@@ -5,30 +5,38 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import math
 from collections.abc import AsyncIterator, Awaitable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from atoll.node.data import text
-from atoll.node.models.config import InnerConfig
-from atoll.protocol.base.errors import DataError
+from atoll.node.models.config import InnerConfig, read_model_table
+from atoll.protocol.base.errors import DataError, Lack
+from atoll.protocol.base.host_limits import available_memory
 from atoll.protocol.base.shutdown import aside, on_signals
+from atoll.protocol.base.vectors import ROLES, Vectors
 from atoll.protocol.diloco.global_state import GlobalState
+from atoll.protocol.engine.peer import LINGER
+from atoll.protocol.phases.follower import WaitOptions
+from atoll.protocol.pipeline.whole import StageState
+from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import check_not_banned
 from atoll.protocol.rules.position import Position
+from atoll.protocol.storage.store import Store
 from atoll.protocol.wire.messages import Head
 from atoll.protocol.wire.transport import PeerId
 
 from .exporter import Exporter
 from .fetching.data_feed import DataFeed, open_feed
+from .obstacles import Backoff, Obstacle, outlasting
 from .participant import Participant, Situation
-from .session import Session, check_admitted, open_store
+from .session import Session, check_admitted, fetch_model_files, open_store
 
 if TYPE_CHECKING:
     from atoll.protocol.libp2p.transport import HivemindTransport
-
-    from .obstacles import Obstacle
 
 ALIVE_EVERY = 5.0
 """Seconds between two ``progress`` events while the run is paused."""
@@ -37,7 +45,7 @@ FINAL_TIMEOUTS = 6
 
 
 class SessionPhases:
-    """The steps of :func:`.life.live` that concern phases. A run that cannot be steered stays in its first.
+    """The steps of :func:`.life.live` that concern phases.
 
     Args:
         session: The session of the whole run. Its manifest, data and store are those of the phase that is running.
@@ -55,8 +63,6 @@ class SessionPhases:
             AtollError: This version or this peer cannot take part in the newest phase.
         """
         session, steering = self._session, self._session.steering
-        if steering is None:
-            return Situation.READY
         await self.leave()
         phase = await steering.follower.enter_newest()
         if phase is None:
@@ -66,6 +72,8 @@ class SessionPhases:
             return Situation.IDLE
         manifest = session.manifest = phase.manifest
         check_admitted(manifest, session.signer.peer_id, session.folder, session.transport.passes)
+        if steering.follower.awaits_upgrade and session.role != "guest":  # A guest only reads the weights.
+            return Situation.OUTDATED
         if steering.data_of is not None:
             session.data = steering.data_of(manifest)
         session.inner = InnerConfig.from_table(manifest.inner)
@@ -80,8 +88,6 @@ class SessionPhases:
 
     async def until_changed(self, step: Awaitable[Situation | Obstacle]) -> Situation | Obstacle:
         """Return the result of ``step``, or ``NEW_PHASE`` if the organiser changes the run meanwhile."""
-        if self._session.steering is None:
-            return await step
         follower = self._session.steering.follower
         situation = await follower.until_superseded(step)
         if follower.is_stopping:
@@ -93,32 +99,69 @@ class SessionPhases:
     async def idle(self, participant: Participant) -> Situation:
         """Stay visible and serve the run's state during a pause, or for a short time after a stop."""
         session, phase = self._session, self._session.phase
-        assert session.steering is not None
         if phase.state == "paused":
             check_not_banned(phase.manifest, session.signer.peer_id, session.transport.passes)
         session.event("state", state="paused" if phase.state == "paused" else "finished", phase=phase.number)
         await session.steering.follower.idle(participant.on_idle)
         return Situation.FINISHED
 
+    async def await_upgrade(self, participant: Participant) -> Situation:
+        """Wait as in a pause, and serve the folder's store, until the run is upgraded or turns out to have finished."""
+        session = self._session
+
+        def session_of(chain: Manifest) -> Session:
+            model = read_model_table(chain.model)
+            return replace(session, run_id=chain.run_id, manifest=chain, model=model, stage=chain.index)
+
+        async def on_open(chain: Manifest, store: Store) -> None:
+            # The weights and their momentum take 8 bytes for each parameter, and may use half of the free RAM.
+            if store.vectors.folder is not None and 16 * chain.state.parameters > available_memory():
+                store.vectors = Vectors(store.vectors.folder, ROLES)
+            await _wait_for_model(session_of(chain))
+
+        async def on_finished(chain: Manifest, state: StageState) -> None:
+            await participant.on_last_state(session_of(chain), state)
+
+        await participant.on_idle(session.phase)
+        linger = math.inf if participant.stays_after_end else LINGER
+        options = WaitOptions(on_open=on_open, on_finished=on_finished, linger=linger)
+        await session.steering.follower.await_upgrade(options)
+        return Situation.FINISHED
+
+
+async def _wait_for_model(chain: Session) -> None:
+    """Fetch the files from which the initial weights of a chain are built, however long nobody serves them."""
+    backoff = Backoff()
+    while True:
+        try:
+            with outlasting(chain, Lack.MODEL, has_worked=False):
+                await fetch_model_files(chain, chain.bootstrap(), chain.steering.timeout)
+        except Obstacle as obstacle:
+            delay = backoff.next_delay()
+            chain.event("warning", message=f"this peer lacks the model: {obstacle}. Trying again in {delay:.0f} s")
+            await asyncio.sleep(delay)
+        else:
+            return
+
 
 @contextlib.asynccontextmanager
 async def following_phases(session: Session) -> AsyncIterator[SessionPhases]:
-    """Yield the steps that take a session from phase to phase. In a steerable run, a signal cancels the block."""
+    """Yield the steps that take a session from phase to phase. A signal cancels the block."""
     phases = SessionPhases(session)
+    task = asyncio.current_task()
+    assert task is not None
     async with contextlib.AsyncExitStack() as stack:
-        if session.steering is not None:
-            task = asyncio.current_task()
-            assert task is not None
-            session.store.close()  # The follower opens the stores of earlier phases itself.
-            stack.callback(asyncio.create_task(_show_pauses(session)).cancel)
-            stack.enter_context(on_signals(task.cancel))  # type: ignore[arg-type]
-            await stack.enter_async_context(session.steering.follower.following())
-            stack.push_async_callback(phases.leave)
+        session.store.close()  # The follower opens the stores of earlier phases itself.
+        stack.callback(asyncio.create_task(_show_pauses(session)).cancel)
+        stack.enter_context(on_signals(task.cancel))  # type: ignore[arg-type]
+        await stack.enter_async_context(session.steering.follower.following())
+        stack.push_async_callback(phases.leave)
         yield phases
 
 
 async def _show_pauses(session: Session) -> None:
-    """Log that a paused peer is alive, for its health check."""
+    """Log that a peer is alive while the run is paused or waits for its upgrade, for its health check."""
+    follower = session.steering.follower
     while True:
         await asyncio.sleep(ALIVE_EVERY)
         if (phase := session.phase).state == "paused":
@@ -126,6 +169,10 @@ async def _show_pauses(session: Session) -> None:
             show_alive(
                 session, "paused", base.head, phase=phase.number, outer_step=phase.outer_step, run_tokens=base.tokens
             )
+        elif follower.awaits_upgrade and session.role != "guest":
+            position = follower.position
+            state = "finished" if position.head.outer_step >= phase.manifest.outer_steps else "paused"
+            show_alive(session, state, position.head, phase=phase.number, run_tokens=position.tokens)
 
 
 def show_alive(session: Session, state: str, head: Head, **fields: int) -> None:
@@ -154,7 +201,6 @@ def show_alive(session: Session, state: str, head: Head, **fields: int) -> None:
 
 async def final_state(session: Session, index: int = 0) -> GlobalState | None:
     """Return the state at which a chain of a stopped run has ended, or None if no peer sends it in time."""
-    assert session.steering is not None
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(FINAL_TIMEOUTS * session.manifest.round.silence):
             return await session.steering.follower.base(index)

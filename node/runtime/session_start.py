@@ -95,7 +95,7 @@ class SessionOptions:
     check: HostCheck | None = None
     """Compares the machine with the run's needs before the model's weights are downloaded."""
     defers_model: bool = False
-    """With this or a ``check``, the model of a steerable run is fetched only by :func:`.session.open_chain`."""
+    """With this or a ``check``, the model is fetched only by :func:`.session.open_chain`."""
     check_stranger: Callable[[Manifest, Path], Awaitable[None]] | None = None
     """Gets the newest manifest and the state folder, before a stranger first asks for a seat."""
     why_resting: Callable[[Manifest, Path], str] = lambda manifest, folder: ""
@@ -168,9 +168,8 @@ class _Start:
                 first = await wait_for_manifest(transport, address, timeout, self.options.box_pass)
         transport.add_runs(chain.run_id for chain in first.chains)
         phases = PhaseLog(first, signer)
-        if first.is_steerable:
-            with contextlib.suppress(OSError):
-                phases = PhaseLog.read(self.folder, first, signer)
+        with contextlib.suppress(OSError):
+            phases = PhaseLog.read(self.folder, first, signer)
         return transport, phases
 
     async def _open_transport(self, gate: RecordGate) -> HivemindTransport:
@@ -222,7 +221,7 @@ class _Start:
         read_model_table(first.model)
         if options.needs_data:
             require_known_model(first.model)
-            if not first.is_steerable or DataConfig.from_table(first.data).source == "private":
+            if first.data.get("source") == "private":
                 self._data_of(first)  # No later phase can help here.
         if not self.has_kept_manifest and (folder / "store").exists():
             with contextlib.ExitStack() as trial:  # This rejects the folder of another run, before anything is written.
@@ -248,7 +247,8 @@ class _Start:
         check_admitted(manifest, self.signer.peer_id, folder, transport.passes)
         if not manifest.phase or manifest.round.helpers:  # A later phase that takes no helpers is waited out.
             check_helping(manifest, options.caps, free=available_memory())
-        data = self._data_of(manifest) if options.needs_data else DataConfig.from_table(manifest.data)
+        reads_data = options.needs_data and not manifest.is_outdated
+        data = self._data_of(manifest) if reads_data else DataConfig.from_table(manifest.data)
         await serve_manifest(transport, to_toml(first).encode())
         store = open_store(self.stack, folder, first if first.stage_manifests else manifest, log)
         if not self.has_kept_manifest:
@@ -268,16 +268,15 @@ class _Start:
             store,
             log,
             files,
+            steering=self._steering(transport, run),
             role=options.role,
             run=run,
             follows_page=self.follows_page,
         )
-        if first.is_steerable:
-            session.steering = self._steering(transport, run)
         if manifest.stage_manifests:  # A peer may need only a part of the model, which open_chain fetches.
             session.store = open_store(self.stack, folder, manifest.chains[0], log)
-        elif session.steering is None or (options.check is None and not options.defers_model):
-            await fetch_model_files(session, self.address.peer_ids, options.timeout, options.check)
+        elif options.check is None and not options.defers_model:
+            await fetch_model_files(session, self.address.peer_ids, options.timeout)
         return session
 
     def _steering(self, transport: HivemindTransport, run: JoinedRun) -> Steering:
@@ -293,24 +292,25 @@ class _Start:
             name=public_name(self.signer.peer_id) if options.name is None else options.name,
             version=atoll.__version__,
             is_observer=options.is_observer,
+            is_reachable=not options.client_mode,
         )
-        return Steering(follower, transport, self._data_of if options.needs_data else None)
+        return Steering(follower, transport, self._data_of if options.needs_data else None, options.timeout)
 
 
 def _kept_manifest(folder: Path, run_id: bytes) -> Manifest | None:
     """Return the manifest that a previous start saved, if it is valid and belongs to this run.
 
     Raises:
-        StateError: The folder belongs to another steerable run, whose first store may be gone.
+        StateError: The folder belongs to another run, whose first store may be gone.
     """
     try:
         manifest = Manifest.load(folder / MANIFEST_FILE)
         manifest.check_signature()
     except ManifestError:
         return None
-    if manifest.run_id != run_id and manifest.is_steerable:
+    if manifest.run_id != run_id:
         raise StateError(
             f"{folder} belongs to another run ({manifest.name}, {manifest.run_id.hex()[:12]}…); choose another folder "
             "with --state"
         )
-    return manifest if manifest.run_id == run_id else None
+    return manifest

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import gc
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -26,15 +26,16 @@ from atoll.protocol.base.shutdown import aside, ending, on_signals
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.phases.follower import Superseded
 from atoll.protocol.pipeline.network import ScopedTransport, StageNetwork
+from atoll.protocol.pipeline.whole import StageState
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
-from atoll.protocol.wire.address import RunAddress
 
 from .auditing.duty import AuditDuty
 from .auditing.equipment import NodeEquipment
 from .checks.preflight import has_to_compile, prepare
 from .checks.resources import Holdings, check_resources
 from .duties.stay_awake import stay_awake_while
+from .exporter import Exporter
 from .machine import Devices, Machine
 from .obstacles import Obstacle, obstacle_of, outlasting
 from .options import Encode, Finish, NodeOptions
@@ -72,8 +73,7 @@ class TrainingNode(Participant):
         self._name = name
         self._devices = Devices((options.device,) if world is None else tuple(world.devices), world)
         self._machine = machine
-        self._open_peer: Callable[..., contextlib.AbstractAsyncContextManager[Any]] = open_peer
-        self._saving_every: Callable[[int], float] = saving_every
+        self.stays_after_end = options.finish is Finish.stay
         self._network = StageNetwork(session.transport)
         self._keeper = TrainerKeeper(session.folder)
         self._data = DataKeeper()
@@ -135,10 +135,13 @@ class TrainingNode(Participant):
 
     async def on_idle(self, phase: Phase) -> None:
         """Free the device. After a stop, export the weights at which the run has ended."""
-        await (self._keeper.release() if phase.state == "paused" else self._keeper.close())
+        await (self._keeper.close() if phase.state == "stopped" else self._keeper.release())
         has_result = phase.state == "stopped" and self._trained_in is not None
         if has_result and (state := await final_state(self._session, self._chain.stage)) is not None:
             await export_base(self._chain, _exports(self._chain), state)
+
+    async def on_last_state(self, chain: Session, state: StageState) -> None:
+        await Exporter(chain, _exports(chain)).write(state.position, state.params, state.digest.hex())
 
     async def _wait(self, retry_in: float = 0.0) -> Situation:
         gc.collect()  # The peer that has left holds a copy of the model in reference cycles.
@@ -167,7 +170,7 @@ class TrainingNode(Participant):
 
     def _outlasting(self, fetching: Lack = Lack.OTHER) -> contextlib.AbstractContextManager[None]:
         """Do :func:`.obstacles.outlasting` while the node loads a chain."""
-        has_trained = self._trained_in is not None and self._session.steering is not None
+        has_trained = self._trained_in is not None
         return outlasting(self._session, fetching, has_worked=has_trained or self.rest.has_rested)
 
     def _on_data_fault(self, error: AtollError | None) -> None:
@@ -192,14 +195,14 @@ class TrainingNode(Participant):
                 return Situation.RESTING
             feed = self._data.feed
             self._on_data_fault(None if feed is None else feed.fault)  # Any other obstacle has passed.
-            if self._session.steering is not None:  # The trainer may give up, and other settings may suit it.
-                stack.enter_context(outlasting(self._session, has_worked=True))
+            # The trainer may give up, and other settings may suit it.
+            stack.enter_context(outlasting(self._session, has_worked=True))
             stack.push_async_exit(self._after_interruption)
             self._note_start(chain, trainer)
 
             stack.callback(hand_in.cancel)
             peer_options = replace(self._peer_options(chain, trainer), on_peer=hand_in.attend)
-            async with self._open_peer(chain, self._island(chain, trainer), peer_options) as runner:
+            async with open_peer(chain, self._island(chain, trainer), peer_options) as runner:
                 runner.depend_on(trainer.watch())
                 if feed is not None:
                     runner.depend_on(self._data.watch())
@@ -226,7 +229,7 @@ class TrainingNode(Participant):
     async def _load(self, stack: contextlib.AsyncExitStack, index: int, options: NodeOptions) -> tuple[Session, Any]:
         """Check the machine, open the data, and return a chain that ``stack`` closes, and its trainer."""
         whole, keeper, enter = self._session, self._keeper, stack.enter_async_context
-        bootstrap = whole.bootstrap(RunAddress.parse(options.address).peer_ids)
+        bootstrap = whole.bootstrap()
         await keeper.make_way(self._layout(whole.manifest.chains[index]))
         if keeper.trainer is None:
             self._held = Holdings()
@@ -249,8 +252,7 @@ class TrainingNode(Participant):
             await self._data.close()
         if (feed := self._data.feed) is not None:
             feed.position = chain.cursor
-            if whole.steering is not None:
-                feed.on_fault = self._on_data_fault
+            feed.on_fault = self._on_data_fault
             if feed.fault is not None:  # The feed keeps trying, and a trainer would only occupy the device.
                 raise obstacle_of(feed.fault, whole, Lack.DATA)
         compiling = {"reason": "compiling kernels, which happens once per machine and codec"}
@@ -287,7 +289,7 @@ class TrainingNode(Participant):
         """End the trainer and the feed, unless another phase may follow. The trainer then only loses its leases."""
         if kind is None:
             return
-        if self._session.steering is None or kind not in (Superseded, asyncio.CancelledError):
+        if kind not in (Superseded, asyncio.CancelledError):
             await self._close()
         elif isinstance(self._keeper.trainer, TrainerProcess):
             self._keeper.trainer.revoke()
@@ -353,7 +355,7 @@ class TrainingNode(Participant):
         options = self._options
         keep_every = options.keep_every
         if keep_every is None:
-            keep_every = self._saving_every(chain.manifest.state.parameters)
+            keep_every = saving_every(chain.manifest.state.parameters)
         return PeerOptions(
             name=self._name,
             export=_exports(chain),
@@ -362,15 +364,9 @@ class TrainingNode(Participant):
             asks_reachability=not options.client_mode and not options.announce,
             keep_every=keep_every,
             keep_contributions=options.keep_contributions,
-            on_finished=partial(self._on_finished, trainer) if options.finish is Finish.stay else None,
+            # A node that stays frees its device, and saves the optimizer's state, which an extension needs.
+            on_finished=self._keeper.rest if options.finish is Finish.stay else None,
         )
-
-    def _on_finished(self, trainer: Any) -> None:
-        """Free the device of a node that stays after the run's end."""
-        if self._session.steering is None:
-            trainer.rest()
-        else:
-            self._keeper.rest()  # It saves the optimizer's state, which an extension needs.
 
 
 class _HandIn:

@@ -166,7 +166,7 @@ async def join_run(
 
 async def _enter(run: JoinedRun, stack: contextlib.AsyncExitStack, application: Application) -> None:
     transport, phases = run.transport, run.phases
-    if phases.first.is_steerable and application.is_returning:
+    if application.is_returning:
         # The saved changes may end with a lifted ban, and a server can be asked only once it is dialled.
         await transport.first_answers(run.gossip.bootstrap, NEWS_WITHIN)
     if phases.first.access.has_tickets:

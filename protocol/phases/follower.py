@@ -1,7 +1,8 @@
 """Takes a peer from phase to phase.
 
 An archive calls :meth:`PhaseFollower.run`, and supplies only how to run a chain. A node also rests and waits, so its
-own loop calls the steps of that method.
+own loop calls the steps of that method. In a phase of an earlier protocol nobody trains, and all but archives only serve
+their stores (:meth:`PhaseFollower.await_upgrade`).
 
 Example::
 
@@ -26,7 +27,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -36,19 +39,21 @@ from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.engine.peer import Peer
 from atoll.protocol.membership.directory import EXPIRES_IN, PUBLISH_EVERY
-from atoll.protocol.pipeline.network import ScopedTransport, phase_prefix
+from atoll.protocol.pipeline.network import ScopedTransport, StageNetwork, phase_prefix
+from atoll.protocol.pipeline.whole import StageState
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.phases import Phase
+from atoll.protocol.rules.phases import UPGRADE_ADVICE, Phase
+from atoll.protocol.rules.position import Position
 from atoll.protocol.storage.store import Store
 from atoll.protocol.wire.identity import Signer
-from atoll.protocol.wire.messages import GENESIS
+from atoll.protocol.wire.messages import GENESIS, Head
 from atoll.protocol.wire.peer_records import Record, bucket_of, dht_key, seal_record
 from atoll.protocol.wire.transition import Base, seal_ending
 from atoll.protocol.wire.transport import PeerId, Transport
 
 from .bases import Floats
 from .consenting import Consenter
-from .disks import Disks
+from .disks import Disks, store_folder
 from .gossip import PhaseGossip
 from .handover import Handover, chain_transport
 from .late_start import LateStart
@@ -60,6 +65,22 @@ T = TypeVar("T")
 
 class Superseded(Exception):
     """Unwinds the code that runs a phase, after its peers have left for a newer one. It is not an error."""
+
+
+async def _do_nothing(*_: object) -> None:
+    pass
+
+
+@dataclass(frozen=True, kw_only=True)
+class WaitOptions:
+    """How a peer waits in :meth:`PhaseFollower.await_upgrade`."""
+
+    on_open: Callable[[Manifest, Store], Awaitable[None]] = _do_nothing
+    """Awaited with each chain that the peer serves and its store, before any state is built."""
+    on_finished: Callable[[Manifest, StageState], Awaitable[None]] = _do_nothing
+    """Awaited with each of those chains that has taken its last outer step, and its last state."""
+    linger: float = math.inf
+    """The most seconds for which the peer serves a run that has finished."""
 
 
 class PhaseFollower:
@@ -76,6 +97,7 @@ class PhaseFollower:
         name: The display name in the record that is published during a pause.
         version: The software version in that record.
         is_observer: Whether that record is not one of a node.
+        is_reachable: Whether that record invites connections, until a peer of this process knows better.
     """
 
     def __init__(
@@ -90,6 +112,7 @@ class PhaseFollower:
         name: str = "",
         version: str = "",
         is_observer: bool = False,
+        is_reachable: bool = True,
     ) -> None:
         self.gossip = gossip
         self.phase = gossip.log.newest
@@ -108,7 +131,7 @@ class PhaseFollower:
         self._last_known: list[PeerId] = []
         self._witnessed: Phase | None = None
         """The last phase that this peer saw begin. It needs no ending to tell it how far that phase has come."""
-        self._is_reachable = True
+        self._is_reachable = is_reachable
         self._wake = Wakeup()
         self._is_stopping = False
         self._task: asyncio.Future[Any] | None = None
@@ -128,10 +151,21 @@ class PhaseFollower:
         """Whether :meth:`stop` has been called."""
         return self._is_stopping
 
+    @property
+    def awaits_upgrade(self) -> bool:
+        """Whether this peer's phase would be running if it had today's protocol. An archive follows it all the same."""
+        return self.phase.state == "running" and self.phase.needs_upgrade and not self._is_archive
+
+    @property
+    def position(self) -> Position:
+        """The position of the attending peer that is furthest behind, or else the start of the phase's first chain."""
+        positions = [peer.replica.position for peer in self._peers if peer.replica is not None]
+        return min(positions, key=lambda each: each.head.outer_step, default=self.phase.manifest.chains[0].start)
+
     def stop(self) -> None:
         """Make :meth:`run` return without entering another phase. The caller stops the peers that it runs."""
         self._is_stopping = True
-        if self._task is not None and self.phase.state != "running":
+        if self._task is not None and (self.phase.state != "running" or self.awaits_upgrade):
             self._task.cancel()
 
     # --- the loop
@@ -151,12 +185,11 @@ class PhaseFollower:
         Raises:
             VersionError: This version cannot read the newest phase.
         """
-        if not self._log.first.is_steerable:
-            await run_phase(self.phase, self._transport)
-            return self.phase
         async with self.following():
             while (phase := await self.enter_newest()) is not None:
-                if phase.state == "running":
+                if self.awaits_upgrade:
+                    await self.until_superseded(self.await_upgrade(WaitOptions()))
+                elif phase.state == "running":
                     async with self.phase_transport() as transport:
                         await self.until_superseded(run_phase(phase, transport))
                 else:
@@ -169,7 +202,7 @@ class PhaseFollower:
 
     @contextlib.asynccontextmanager
     async def following(self) -> AsyncIterator[None]:
-        """Answer the organiser and serve the bases of a steerable run. All other steps belong inside this block."""
+        """Answer the organiser and serve the run's bases. All other steps belong inside this block."""
         await self._offers.start()
         await self._consenter.start()
         try:
@@ -276,6 +309,8 @@ class PhaseFollower:
     async def phase_transport(self) -> AsyncIterator[Transport]:
         """Yield the transport on which the chains of the current phase run."""
         transport = ScopedTransport(self._transport, phase_prefix(self.phase.manifest))
+        if self.phase.needs_upgrade:  # Nodes that have not been updated yet may still ask for help with a round.
+            transport.caps = replace(transport.caps, is_helper=False)
         try:
             yield transport
         finally:
@@ -325,6 +360,74 @@ class PhaseFollower:
                 is_stored = await transport.dht.publish(key, seal_record(record, self._signer), EXPIRES_IN)
             await asyncio.sleep(PUBLISH_EVERY if is_stored else 1.0)
 
+    # --- a phase of an earlier protocol
+
+    async def await_upgrade(self, options: WaitOptions) -> None:
+        """Replay this folder's stores and serve them, without training. Return only if the run has finished.
+
+        The owner's upgrade names the run's last weights, which a run without an archive has only in its nodes' stores.
+        """
+        async with contextlib.AsyncExitStack() as stack:
+            network = StageNetwork(await stack.enter_async_context(self.phase_transport()))
+            stores = self._open_served_stores(stack)
+            for chain, store in stores:
+                await options.on_open(chain, store)
+            if not all(self._log.has_ended(chain) or _is_last(chain, store.seen) for chain, store in stores):
+                self._events("warning", message=UPGRADE_ADVICE)
+                self._events("state", state="paused", phase=self.phase.number, reason=UPGRADE_ADVICE)
+            tasks = [asyncio.ensure_future(self._serve_chain(network, *each, options)) for each in stores]
+            try:
+                await asyncio.gather(*tasks)
+            finally:
+                for task in tasks:
+                    task.cancel()
+                await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _open_served_stores(self, stack: contextlib.AsyncExitStack) -> list[tuple[Manifest, Store]]:
+        """Return the chains to serve, and their stores, which ``stack`` closes.
+
+        A node has room for one stage only, so it serves the one in which it has come furthest.
+        """
+        chains = self.phase.manifest.chains
+        if self._is_node:
+            chains = [chain for chain in chains if self._disks.has(store_folder(chain))] or chains[:1]
+        stores = []
+        for chain in chains:
+            disk = stack.enter_context(contextlib.closing(self._disks.open(store_folder(chain))))
+            stores.append((chain, Store(disk, chain.run_id, chain.layout, warn=self._warn, start=chain.start)))
+        if self._is_node:
+            return [max(stores, key=lambda each: (each[1].seen.outer_step, each[1].seen.height))]
+        return stores
+
+    def _warn(self, message: str) -> None:
+        self._events("warning", message=message)
+
+    async def _serve_chain(self, network: StageNetwork, chain: Manifest, store: Store, options: WaitOptions) -> None:
+        def on_event(event: str, /, **fields: Any) -> None:
+            if event != "state" or fields["state"] == "finished":  # Until then, the process counts as paused.
+                self._events(event, **chain.event_fields | fields)
+
+        async def on_head(position: Position) -> None:
+            if peer.finished:
+                digest = await peer.replica.digest(self._transport)
+                await options.on_finished(chain, StageState(position, digest, peer.replica.params))
+
+        peer = Peer(
+            transport=network.chain(chain),
+            signer=self._signer,
+            manifest=chain,
+            store=store,
+            theta0=await self.prepare(chain, store),
+            events=on_event,
+            name=self._name,
+            version=self._version,
+            reachable=self._is_reachable,
+            linger=options.linger,
+            on_head=on_head,
+        )
+        async with self.attending(peer):
+            await peer.run()
+
     # --- what run_phase calls
 
     async def prepare(self, chain: Manifest, store: Store) -> Callable[[], Floats | GlobalState]:
@@ -360,9 +463,6 @@ class PhaseFollower:
     @contextlib.asynccontextmanager
     async def attending(self, peer: Peer) -> AsyncIterator[None]:
         """Wrap ``peer.run()``. When the phase is superseded, the peer leaves, and this raises :class:`Superseded`."""
-        if not self._log.first.is_steerable:
-            yield
-            return
         if self.is_superseded:
             raise Superseded
         if peer.manifest.index in self._prepared:
@@ -416,3 +516,7 @@ class PhaseFollower:
         if peer.replica is not None and (base.chain, base.head.id) == (peer.manifest.run_id, peer.head.id):
             await self._open_handovers()
             await self._handovers[index].hold(base, peer.replica.state)
+
+
+def _is_last(chain: Manifest, head: Head) -> bool:
+    return head.outer_step >= chain.outer_steps

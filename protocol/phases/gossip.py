@@ -90,9 +90,8 @@ async def fetch_phases(
         with contextlib.suppress(TransportError):
             found[peer] = await exchange(transport, peer, log, timeout)
 
-    if log.first.is_steerable:
-        await asyncio.gather(*(ask(peer) for peer in dict.fromkeys(peers) if peer != transport.peer_id))
-        _configure(transport, log)
+    await asyncio.gather(*(ask(peer) for peer in dict.fromkeys(peers) if peer != transport.peer_id))
+    _configure(transport, log)
     return found
 
 
@@ -151,8 +150,7 @@ async def _take(stream: Stream, log: PhaseLog) -> None:
 class PhaseGossip:
     """Stores, serves and spreads the records of ``log`` while it is open as an async context manager.
 
-    It needs no chain, so bootstrap peers use it too. In a run that is not steerable it does nothing. Enter it after
-    admission by ticket.
+    It needs no chain, so bootstrap peers use it too. Enter it after admission by ticket.
 
     Args:
         transport: The run's transport.
@@ -193,19 +191,18 @@ class PhaseGossip:
         self._tasks = Tasks()
 
     async def __aenter__(self) -> Self:
-        if self.log.first.is_steerable:
-            self._disk = self._disks.open(FOLDER) if self._disks is not None else None
-            with contextlib.suppress(OSError):
-                if self._disk is not None:
-                    self.log.load(self._disk.read(FILE), lambda message: self.events("warning", message=message))
-            admits = partial(self.log.admits, passes=self.transport.passes)
-            if isinstance(self.transport.admission, TicketAdmission):
-                self.transport.admission.restrict(admits)
-            else:
-                self.transport.admission = Admission(admits, self._given)
-            await self._note()
-            await self.transport.serve(PROTOCOL, self._serve)
-            self._tasks.spawn(self._run(), name="phases").add_done_callback(lambda _: self._changes.pulse())
+        self._disk = self._disks.open(FOLDER) if self._disks is not None else None
+        with contextlib.suppress(OSError):
+            if self._disk is not None:
+                self.log.load(self._disk.read(FILE), lambda message: self.events("warning", message=message))
+        admits = partial(self.log.admits, passes=self.transport.passes)
+        if isinstance(self.transport.admission, TicketAdmission):
+            self.transport.admission.restrict(admits)
+        else:
+            self.transport.admission = Admission(admits, self._given)
+        await self._note()
+        await self.transport.serve(PROTOCOL, self._serve)
+        self._tasks.spawn(self._run(), name="phases").add_done_callback(lambda _: self._changes.pulse())
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -231,8 +228,6 @@ class PhaseGossip:
 
     async def refresh(self, timeout: float = 10.0) -> dict[PeerId, Summary]:
         """Compare records with the bootstrap peers and some others now, and return what those that answered hold."""
-        if not self.log.first.is_steerable:
-            return {}
         found = await fetch_phases(self.transport, self.log, self.peers(FANOUT // 4), timeout)
         await self._note()
         return found

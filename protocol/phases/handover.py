@@ -268,7 +268,8 @@ class Handover:
         # The progress includes leases, which are positions in the old data that the new chain must not lease again.
         leased = old.cursor_at(head)
         is_usable = source.data == chain.data and leased is not None and leased <= leased_at(chain.start.cursor)
-        if is_usable and (progress := old.load_progress(head.id)) is not None:
+        # An earlier protocol may have drawn other samples at the same positions, and counted work in another way.
+        if is_usable and not source.is_outdated and (progress := old.load_progress(head.id)) is not None:
             store.save_progress(NO_DIGEST, *progress)
         old.forget_progress()
 

@@ -24,9 +24,6 @@ from .late_start import LateStart
 from .missed_commits import MissedCommits
 from .polling import poll
 
-LATE_START_PROTOCOL = 8
-"""A phase of an older protocol may have peers that cannot join it without its base."""
-
 
 @dataclass(frozen=True)
 class _Holdings:
@@ -82,10 +79,14 @@ class StateSearch:
         return self._has_base_failed and self._is_overdue
 
     @property
+    def _may_skip_base(self) -> bool:
+        return self._is_base_lost or not self._prefers_base
+
+    @property
     def _is_done(self) -> bool:
         if self._bases.has(self._base.digest):
             return True
-        return self._has_checkpoint and (not self._prefers_base or self._is_base_lost)
+        return self._has_checkpoint and self._may_skip_base
 
     async def run(self) -> None:
         """Wait until this peer has the base or a checkpoint."""
@@ -150,22 +151,14 @@ class StateSearch:
             holdings = _Holdings(*await asyncio.gather(asking, self._late_start.heads_of(peer)))
         has_checkpoint = holdings.heads is not None and bool(holdings.heads.checkpoints)
         # Peers without the base must not cut short the wait for one that has it.
-        is_useful = has_checkpoint and (self._is_base_lost or not self._prefers_base)
+        is_useful = has_checkpoint and self._may_skip_base
         return holdings if holdings.base_hashes or is_useful else None
-
-    def _may_skip_base(self, holdings: dict[PeerId, _Holdings]) -> bool:
-        if self._is_base_lost:
-            return True
-        if self._prefers_base:
-            return False
-        is_archived = any(held.base_hashes for peer, held in holdings.items() if peer in self._gossip.bootstrap)
-        return is_archived or self._phase.manifest.protocol >= LATE_START_PROTOCOL
 
     async def _start_late(self, holdings: dict[PeerId, _Holdings], base_cost: int) -> bool:
         """Download a checkpoint if that is allowed and cheaper than the base, and return whether it was."""
         claims = {peer: held.heads for peer, held in holdings.items() if held.heads is not None}
         is_offered = any(heads.checkpoints for heads in claims.values())
-        if self._late_start is None or not is_offered or not self._may_skip_base(holdings):
+        if self._late_start is None or not is_offered or not self._may_skip_base:
             return False
         if self._has_base_failed and not any(held.base_hashes for held in holdings.values()):
             base_cost = self._bases.size  # What has arrived of the base is worth nothing without the rest.

@@ -90,13 +90,16 @@ class Subfolders(Disks):
 
 
 class SteeredRun:
-    """Peers that follow a steerable run. It offers what :class:`.faults.Faults` needs of a swarm.
+    """Peers that follow a run. It offers what :class:`.faults.Faults` needs of a swarm.
 
     A peer named ``archive`` follows all chains without training. ``conditions`` are the arguments of :class:`Swarm`.
     """
 
     ignores_audits = False
     """Whether the nodes ignore the auditor's records, so that removed ones train on, as dishonest ones would."""
+
+    is_old_release = False
+    """Whether the peers that start now train in a phase of an earlier protocol, as the releases of its time did."""
 
     def __init__(self, manifest, **conditions):
         self.manifest, self.conditions = manifest, conditions | {"log": False}
@@ -193,7 +196,15 @@ class SteeredRun:
                 initial=lambda chain: start_params(chain.layout.parameters),
             )
             run = self._run_whole if self.manifest.stages.count == 1 else self._run_stages
-            return await follower.run(partial(run, name, follower, disks))
+            run_phase = partial(run, name, follower, disks)
+
+            async def train_outdated(options):
+                async with follower.phase_transport() as scoped:
+                    await run_phase(follower.phase, scoped)
+
+            if self.is_old_release:
+                override(follower, "await_upgrade", train_outdated)
+            return await follower.run(run_phase)
 
     async def _prepare(self, follower, disks, chain):
         return await follower.prepare(chain, Store(disks.open(store_folder(chain)), chain.run_id, chain.layout))
@@ -264,9 +275,13 @@ class SteeredRun:
         return [
             (name, peer)
             for name, peers in self.peers.items()
-            for peer in peers
+            for peer in peers or self._waiting(name)
             if self.hosts[name].running and peer.manifest.run_id == chain and peer.replica is not None
         ]
+
+    def _waiting(self, name):
+        """Return the peers that a follower runs by itself, while it awaits the upgrade."""
+        return list(self.followers[name]._peers) if name in self.followers else []
 
     def bases(self, phase, *, rewinds=False, among=None):
         """Return the newest head of each chain that two peers report, or their oldest, and the names of those peers."""

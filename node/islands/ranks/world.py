@@ -139,7 +139,7 @@ class WorldSupervisor(Supervisor):
             # The other ranks get their samples from rank 0, and need no paths of this machine.
             # The packing decides whether they plan for masks.
             data = DataConfig.from_table(self.setup.data)
-            packing = DataConfig(examples=data.examples, packing=data.packing).to_table()
+            packing = DataConfig(packing=data.packing).to_table()
             setup = msgspec.structs.replace(self.setup, fd=-1, data=packing, cache=None)
             try:
                 if rendezvous is not None:

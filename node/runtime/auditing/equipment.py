@@ -22,7 +22,6 @@ from atoll.protocol.base.host_limits import available_memory, cores
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.wire.address import RunAddress
 
 from ..fetching.audit_feed import STALL
 from ..fetching.data_feed import DataFeed
@@ -102,7 +101,7 @@ class ObserverEquipment(Equipment):
     async def _open(self) -> DataConfig:
         options = self._options
         reading = replace(self._session, data=data_in_phase(self._session.manifest, options.data, options.val_data))
-        bootstrap = reading.bootstrap(RunAddress.parse(options.address).peer_ids)
+        bootstrap = reading.bootstrap()
         try:
             async with asyncio.timeout(STALL):
                 return await self._data.open(reading, bootstrap, options.data_cache, is_quiet=True)

@@ -26,8 +26,8 @@ async def run(running: Running) -> None:
         try:
             note_progress(running)
         except NonFinite as error:
-            # A run that can be rewound still needs its nodes.
-            if not running.peer.manifest.is_steerable or NODE_REMEDY in str(error):
+            # The organiser can rewind the run, which then needs its nodes.
+            if NODE_REMEDY in str(error):
                 raise
 
 

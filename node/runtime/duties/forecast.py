@@ -1,4 +1,4 @@
-"""Keeps asking the server of a steerable run for its forecast, which knows the nights and the date."""
+"""Keeps asking the run's server for its forecast, which knows the nights and the date."""
 
 import asyncio
 
@@ -12,8 +12,6 @@ FORECAST_EVERY = 60.0
 
 async def run(running: Running) -> None:
     session = running.session
-    if session.steering is None:
-        return
     gossip = session.steering.follower.gossip
     while True:
         outlook = await ask_outlook(gossip.transport, gossip.bootstrap)

@@ -25,8 +25,7 @@ async def run(running: Running) -> None:
             finding = replace(finding, reachable=False, seen=(), answers=0)
         session.transport.reached_at(finding.outside)
         await session.transport.serve_dht(finding.reachable)
-        if session.steering is not None:
-            session.steering.is_reachable = finding.reachable
+        session.steering.is_reachable = finding.reachable
         for peer in peers:
             peer.set_reachable(finding.reachable)
         session.event(

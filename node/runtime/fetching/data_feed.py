@@ -22,6 +22,7 @@ from atoll.node.hub.access import check_space
 from atoll.node.models.faults import model_faults
 from atoll.protocol.base.errors import AtollError, DataError, NetworkError, ResourceError, StateError
 from atoll.protocol.base.printable import printable
+from atoll.protocol.base.retry import RetryDelay
 from atoll.protocol.base.shutdown import aside
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.rules.allotments import allotted_to
@@ -76,7 +77,7 @@ async def open_feed(session: Session, bootstrap: Sequence[PeerId], limit: int | 
             worker = DataWorker(session, cache)
             stack.push_async_callback(worker.close)
             # The index of a Hub data set can be made again, but counting its examples means downloading all of them.
-            if data.source == "files" or (data.source == "hub" and data.examples):
+            if data.source in ("files", "hub"):
                 await shared.index()
             await worker.ask(None)
             feed = await aside(partial(DataFeed, session, cache, worker, shared))
@@ -286,13 +287,14 @@ class DataFeed:
     async def _prepare_patiently(self, part: Part) -> None:
         """Try until a part is tokenised or no longer wanted. Only its success ends a fault, since leases can lapse."""
         began = time.monotonic()
-        delay = RETRY_DELAY
+        delays = RetryDelay(RETRY_DELAY, MAX_RETRY_DELAY)
         while self.fault is not None or part in self._wanted:
             try:
                 await self._prepare(part, self._worker)
             except (DataError, NetworkError, ResourceError, StateError) as error:
                 if isinstance(error, DataError) and self.on_fault is None:
                     raise
+                delay = delays.next()
                 self._warn(f"the next shard of the data is not available: {error}. Trying again in {delay:.0f} s")
                 if isinstance(error, DataError) or time.monotonic() - began >= PATIENCE:
                     self._set_fault(error)
@@ -301,7 +303,6 @@ class DataFeed:
                     self._set_fault(None)
                 return
             await asyncio.sleep(delay)
-            delay = min(2 * delay, MAX_RETRY_DELAY)
 
     def _set_fault(self, error: AtollError | None) -> None:
         if self.on_fault is not None:
@@ -310,7 +311,8 @@ class DataFeed:
 
     async def _prefetch(self) -> None:
         """Fetch each shard early enough for the speeds of the trainer and of the downloads."""
-        delay, seen = RETRY_DELAY, (time.monotonic(), self.position())
+        delays = RetryDelay(RETRY_DELAY, MAX_RETRY_DELAY)
+        seen = time.monotonic(), self.position()
         while True:
             now, cursor = time.monotonic(), self.position()
             if isinstance(cursor, int) and isinstance(seen[1], int):
@@ -326,12 +328,12 @@ class DataFeed:
             try:
                 await self._prepare(part, self._fetcher)
             except AtollError as error:  # If it lasts, it is met again when the trainer needs the shard.
+                delay = delays.next()
                 if delay == RETRY_DELAY:
                     self._warn(f"a later shard of the data could not be fetched ahead of time: {error}")
                 await asyncio.sleep(delay)
-                delay = min(2 * delay, MAX_RETRY_DELAY)
             else:
-                delay = RETRY_DELAY
+                delays.reset()
                 self._changed.set()
 
     def _plan(self, cursor: int | Cursor | None) -> list[Part]:

@@ -79,7 +79,7 @@ class SharedData:
     async def has_any(self, digests: Sequence[str]) -> bool:
         """Return whether a peer offers one of a few of these pieces, which shows that the data is shared."""
         transport = self._session.transport
-        peers = [*self._session.bootstrap(self._given), *transport.contacts()]
+        peers = [*self._session.bootstrap(), *transport.contacts()]
         if await who_serves(transport, peers, digests[0]):
             return True
         others = transport.random.sample(digests, min(len(digests), SAMPLE))
@@ -118,7 +118,7 @@ class SharedData:
     async def _from_anyone(self, fetch: Callable[[Sequence[PeerId]], Awaitable[None]], digest: str) -> None:
         """Spare the volunteers' uplinks while a bootstrap peer delivers, and do not wait for one that is down."""
         transport, reasons = self._session.transport, []
-        bootstrap = self._session.bootstrap(self._given)
+        bootstrap = self._session.bootstrap()
         nodes = [peer for peer in transport.contacts() if peer not in bootstrap]
         groups = [bootstrap, nodes] if transport.now() >= self._avoid_until else [nodes, bootstrap]
         for peers in groups:
@@ -151,7 +151,7 @@ class SharedData:
             if not cache.shared.exists():
                 # Only a bootstrap peer is believed, because any node could claim to have the data.
                 while True:
-                    if await who_serves(self._session.transport, self._session.bootstrap(self._given), digests[0]):
+                    if await who_serves(self._session.transport, self._session.bootstrap(), digests[0]):
                         break
                     await asyncio.sleep(ASK_EVERY)
                 await aside(partial(cache.set_index, listing))

@@ -134,7 +134,7 @@ class ModelJob(ABC):
             await asyncio.wait([losses], timeout=LOSS_WITHIN)
             if losses.done() and not losses.cancelled():
                 measured = losses.result()
-        found = await whole_checkpoint(self._session, phase, whole, self._session.bootstrap(self._bootstrap))
+        found = await whole_checkpoint(self._session, phase, whole, self._session.bootstrap())
         step = found.metadata.outer_step
         results = dict(found.provenance.results)
         for name, value in measured.items():  # The servers learn of these only when they next poll the observer.

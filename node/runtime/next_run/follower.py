@@ -24,6 +24,7 @@ from atoll.protocol.base.errors import (
     VersionError,
 )
 from atoll.protocol.base.event_log import EVENT_FILE, EventLog
+from atoll.protocol.base.retry import RetryDelay
 from atoll.protocol.base.shutdown import aside, ending
 from atoll.protocol.base.state_folder import StateFolder
 from atoll.protocol.wire.identity import load_identity
@@ -62,7 +63,7 @@ class Follower:
         """The run to which the node is about to move."""
         self._said: set[object] = set()
         """The topics on which the volunteer has had a line in this run."""
-        self._retry_after = FIRST_RETRY
+        self._retry_delay = RetryDelay(FIRST_RETRY, MAX_RETRY)
 
     async def run(self) -> int:
         """Follow until a signal arrives. Raises :class:`AtollError` if the volunteer or a service manager must act."""
@@ -90,7 +91,7 @@ class Follower:
 
     def _forget_failures(self) -> None:
         self._said.clear()
-        self._retry_after = FIRST_RETRY
+        self._retry_delay.reset()
 
     def _offer(self) -> tuple[str, int]:
         """Return what an organiser can change to let a waiting node in: the address and the number of the phase."""
@@ -133,8 +134,7 @@ class Follower:
 
     async def _wait_after_failure(self, outcome: Outcome, offer: tuple[str, int]) -> None:
         may_pass = outcome.code in PASSING_CODES
-        retry_at = time.monotonic() + self._retry_after
-        self._retry_after = min(2 * self._retry_after, MAX_RETRY)
+        retry_at = time.monotonic() + self._retry_delay.next()
         plan = f"It waits for the next run at {self._position.page}"
         if may_pass:
             plan += ", and tries this one again from time to time"

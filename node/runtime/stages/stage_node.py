@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -11,10 +11,9 @@ from typing import Any
 import atoll
 from atoll.node.islands.ranks.world import World
 from atoll.node.islands.stage_process import StageProcess
-from atoll.node.islands.trainer.restarts import MAX_RESTARTS, Restarts
+from atoll.node.islands.trainer.restarts import Restarts
 from atoll.node.islands.trainer.stage_supervisor import TrainerLost
 from atoll.node.models.data_config import DataConfig
-from atoll.node.sizing.writes import saving_every
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import ending
@@ -23,9 +22,9 @@ from atoll.protocol.pipeline.member import LaneMember
 from atoll.protocol.pipeline.peer import StagePeer
 from atoll.protocol.pipeline.volunteer import Volunteer
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.phases import Phase
 
 from ..checks.resources import allowed_chains
-from ..life import live
 from ..obstacles import Obstacle
 from ..options import NodeOptions
 from ..participant import Situation
@@ -35,8 +34,6 @@ from ..training_node import TrainingNode
 
 STAGE_FILE = "stage"
 """The file in the state folder that names the stage to which a restarted node returns."""
-RESTARTS = MAX_RESTARTS
-"""How many trainers may end in a row before the node gives up."""
 
 
 class StageNode(TrainingNode):
@@ -45,8 +42,6 @@ class StageNode(TrainingNode):
     Its first arguments are those of :class:`TrainingNode`.
 
     Args:
-        run_peer: Runs the peer of a stage in place of :func:`..peer_runner.open_peer`.
-        saving_every: Returns the default seconds between two saves of the progress, for a number of parameters.
         box: The box that this node belongs to, if any.
         on_stage: Called with each stage that the node is about to load.
     """
@@ -58,8 +53,6 @@ class StageNode(TrainingNode):
         name: str,
         world: World | None = None,
         *,
-        run_peer: Callable[..., Awaitable[None]] | None = None,
-        saving_every: Callable[[int], float] = saving_every,
         box: Box | None = None,
         on_stage: Callable[[int], None] = lambda stage: None,
     ) -> None:
@@ -67,22 +60,15 @@ class StageNode(TrainingNode):
         self._on_stage = on_stage
         self._restarts = Restarts()
         super().__init__(session, options, name, world)
-        self._saving_every = saving_every
-        if run_peer is not None:
-            self._open_peer = lambda *arguments: contextlib.nullcontext(_GivenRunner(run_peer, *arguments))
         if box is not None:
             session.transport.local_peers = box.peers
-
-    async def run(self) -> None:
-        """Train until the run has finished or is stopped, or a signal arrives. Raises AtollError."""
-        await live(self._session, self)
 
     def _check_options(self) -> None:
         session, options = self._session, self._options
         allowed_chains(session.manifest, options)
         if options.world.machines > 1:
             raise UsageError("this run has stages, so it has no use for --nnodes; run `atoll node` on each machine")
-        cause = "a stage trains on one device, and runs before protocol 4 have no boxes"
+        cause = "a stage trains on one device, and this run has no boxes before its upgrade"
         advice = "start one node for each GPU instead, each with its own --device cuda:N and --state"
         if self._box is None and max(options.world.gpus or 1, options.world.processes) > 1:
             raise UsageError(f"this run has stages, {cause}; {advice}")
@@ -112,6 +98,11 @@ class StageNode(TrainingNode):
                 return Situation.FINISHED
         except Obstacle as obstacle:
             return obstacle.detached()
+
+    async def on_idle(self, phase: Phase) -> None:
+        await super().on_idle(phase)
+        if phase.needs_upgrade and phase.state != "stopped":  # The other nodes of a box hold the other stages' states.
+            self._on_stage(self._previous_stage() or 0)
 
     async def _choose_stage(self) -> int:
         session, options = self._session, self._options
@@ -178,32 +169,3 @@ class StageNode(TrainingNode):
     def _peer_options(self, chain: Session, trainer: Any) -> PeerOptions:
         make_peer = partial(StagePeer, volunteer=self._volunteer, box=self._box)
         return replace(super()._peer_options(chain, trainer), make_peer=make_peer, on_finished=None)
-
-
-class _GivenRunner:
-    """Stands in for a :class:`..peer_runner.PeerRunner`, because the released :class:`StageNode` takes a function."""
-
-    def __init__(
-        self, run_peer: Callable[..., Awaitable[None]], chain: Session, island: LaneMember, options: PeerOptions
-    ) -> None:
-        self._run_peer = partial(run_peer, chain, island)
-        self._options = options
-        self._needed: list[Coroutine[Any, Any, None]] = []
-
-    def depend_on(self, work: Coroutine[Any, Any, None]) -> None:
-        self._needed.append(work)
-
-    async def run(self) -> None:
-        options = self._options
-        await self._run_peer(
-            *self._needed,
-            name=options.name,
-            export=options.export,
-            finish=options.finish,
-            reachable=options.is_reachable,
-            ask=options.asks_reachability,
-            keep_every=options.keep_every,
-            keep_contributions=options.keep_contributions,
-            on_peer=options.on_peer,
-            make_peer=options.make_peer,
-        )
