@@ -32,9 +32,7 @@ def step_shape(manifest: StageManifest) -> StepShape:
     if manifest.batch:  # A lane's share is at most the whole divided batch, rounded up to whole micro-batches.
         batch = -(-manifest.batch // micro_batch) * micro_batch
     sizes = batch, micro_batch, spec.config.context, spec.width, spec.vocabulary
-    return StepShape(
-        *sizes, allows_positions=manifest.whole.protocol >= 4, sums=spec.sums, is_divided=manifest.batch > 0
-    )
+    return StepShape(*sizes, sums=spec.sums, is_divided=manifest.batch > 0)
 
 
 class StageProcess(Compute):

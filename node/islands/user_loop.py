@@ -561,7 +561,7 @@ def _unplanned_batch(samples: float, planned: int) -> str:
 
 def _lossy_buffers(manifest: Manifest) -> str:
     """Return the warning for a run whose codec can erase the changes of small buffers."""
-    remedy = "run `atoll run set ADDRESS codec.name=float32 --key owner.key`, or create the run again without state.exact = 0"
+    remedy = "run `atoll run set ADDRESS codec.name=float32 --key owner.key`, or make a new run without state.exact = 0"
     return (
         f"this run sends the model's buffers as {manifest.codec.name}, which can erase small ones beside large ones, "
         f"such as the BatchNorm statistics of unscaled inputs, and then spoils results in eval mode; ask the organiser "

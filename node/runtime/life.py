@@ -62,7 +62,7 @@ async def follow(
     session: Session,
     run_phase: Callable[[], Awaitable[None]],
     on_idle: Callable[[Phase], Awaitable[None]],
-    on_last_state: Callable[[StageState], Awaitable[None]] | None = None,
+    on_last_state: Callable[[Session, StageState], Awaitable[None]] | None = None,
 ) -> None:
     """Do :func:`live` for a peer that neither rests nor waits for what it lacks, such as an export or a user's loop."""
 
@@ -76,6 +76,6 @@ async def follow(
 
         async def on_last_state(self, chain: Session, state: StageState) -> None:
             if on_last_state is not None:
-                await on_last_state(state)
+                await on_last_state(chain, state)
 
     await live(session, Follower())

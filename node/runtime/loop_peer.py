@@ -231,24 +231,24 @@ class LoopPeer:
                 self._is_current.set()
                 await export_base(session, session.folder / "checkpoints", state)
 
-        async def on_last_state(state: StageState) -> None:
-            exporter = Exporter(session, session.folder / "checkpoints")
-            await exporter.write(state.position, state.params, state.digest.hex())
-            await island.set_head(state.position.head.outer_step, state.params)
-            island.finish()
-            self._is_stopped = True
-            self._is_current.set()
-
         self._session = session
         comparing = self._spawn(lambda: batches.run(lambda: self._names))
         try:
-            await follow(session, run_phase, on_idle, on_last_state)
+            await follow(session, run_phase, on_idle, partial(self._on_last_state, island))
         finally:
             comparing.cancel()
         if self._is_over:
             self._is_current.set()
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._has_left.wait(), LAST_NOTES)
+
+    async def _on_last_state(self, island: LoopIsland, chain: Session, state: StageState) -> None:
+        """End the loop at the result of a run that has finished under an earlier protocol."""
+        await Exporter(chain, chain.folder / "checkpoints").write(state.position, state.params, state.digest.hex())
+        await island.set_head(state.position.head.outer_step, state.params)
+        island.finish()
+        self._is_stopped = True
+        self._is_current.set()
 
     def _spawn(self, work: Callable[[], Any]) -> asyncio.Task[None]:
         """Start a task without which the loop would wait forever, so that its failure ends the process."""

@@ -1,8 +1,8 @@
 """Takes a peer from phase to phase.
 
 An archive calls :meth:`PhaseFollower.run`, and supplies only how to run a chain. A node also rests and waits, so its
-own loop calls the steps of that method. In a phase of an earlier protocol nobody trains, and all but archives only serve
-their stores (:meth:`PhaseFollower.await_upgrade`).
+own loop calls the steps of that method. In a phase of an earlier protocol nobody trains, and all but archives only
+serve their stores (:meth:`PhaseFollower.await_upgrade`).
 
 Example::
 

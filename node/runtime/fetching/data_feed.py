@@ -19,7 +19,6 @@ from atoll.node.data.schedule import MANY_EPOCHS, MIXED, Part
 from atoll.node.data.shards import schedule_of
 from atoll.node.data.worker import Reply
 from atoll.node.hub.access import check_space
-from atoll.node.models.faults import model_faults
 from atoll.protocol.base.errors import AtollError, DataError, NetworkError, ResourceError, StateError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.retry import RetryDelay
@@ -69,8 +68,6 @@ async def open_feed(session: Session, bootstrap: Sequence[PeerId], limit: int | 
     """
     cache = ShardCache(session.folder / FOLDER, DEFAULT_LIMIT if limit is None else limit)
     data, shared, feed = session.data, SharedData(session, bootstrap, cache), None
-    for fault in await aside(partial(model_faults, session.manifest)):
-        session.event("warning", message=fault)
     async with contextlib.AsyncExitStack() as stack:
         stack.callback(shared.close)
         if data.is_sharded:

@@ -4,8 +4,12 @@ import asyncio
 
 import pytest
 
+from atoll.protocol.phases.base_choice import BaseFinder
 from atoll.protocol.phases.disks import store_folder
-from atoll.protocol.rules.phases import base_at
+from atoll.protocol.pipeline.census import read_records
+from atoll.protocol.rules import history
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.phases import UPGRADE_ADVICE, base_at
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.messages import GENESIS
 from atoll.protocol.wire.transition import Announcement, seal
@@ -13,6 +17,7 @@ from atoll.protocol.wire.transition import Announcement, seal
 from ..steered import SIGNER, SteeredRun, steerable
 from ..support.steered_runs import NAMES, play, reach
 from ..swarm import manifest
+from ..tickets import OWNER
 
 
 def steered(*, rounds=1000, hosts=dict.fromkeys(NAMES), access=None, **conditions):  # noqa: B008
@@ -177,3 +182,72 @@ def test_a_peer_that_is_added_to_the_access_list_takes_part_and_a_removed_one_do
 
     play(run, main)
     assert set(named(run, "commit", "d")[-1]["contributors"]) == set(list(ids.values())[1:])
+
+
+def outdated(protocol, *, is_steerable, rounds=1000):
+    """Return a run of an earlier protocol, whose peers train as those of its release did."""
+    tables = manifest(budget={"rounds": rounds}).model_dump() | {"protocol": protocol}
+    tables["access"]["steerable"] = is_steerable
+    tables["round"]["reclaim"] = protocol >= 7
+    run = SteeredRun(Manifest.from_dict(tables).sign(OWNER), keep_every=60.0)
+    run.is_old_release = True
+    for name in NAMES:
+        run.add(name)
+    return run
+
+
+async def update_atoll(run):
+    """Stop all peers in good order, so that they save their work, and start them with today's release."""
+    for name in NAMES:
+        run.followers[name].stop()
+        run.peers[name][0].stop()
+    assert await run.until(lambda: len(run.exits) == len(NAMES), 30)
+    run.is_old_release = False
+    run.events.clear()
+    for name in NAMES:
+        run.restart(name)
+
+
+async def find_base(run):
+    """Return the newest state for which the peers with a record vouch, as the owner's command looks for it."""
+
+    async def find(transport):
+        records, _ = await read_records(transport, SIGNER, run.log.newest.id)
+        finder = BaseFinder(transport, run.log.newest, [], [record.peer for record in records], SIGNER)
+        (base,) = await finder.newest()
+        assert not finder.warning
+        assert {record.head for record in records} == {base.head}
+        return base
+
+    return await run.network.host("terminal").run(find)
+
+
+@pytest.mark.parametrize(("protocol", "is_steerable"), [(1, False), (12, True)])
+def test_the_peers_of_an_outdated_run_wait_for_the_upgrade_and_continue_from_their_state(protocol, is_steerable):
+    run = outdated(protocol, is_steerable=is_steerable)
+
+    async def main():
+        if is_steerable:
+            await run.change("set", outer={"lr": 0.3})
+            await reach(run, 5)
+        await asyncio.sleep(1.0)
+        old, before = run.log.newest, run.peers["a"][0].replica.state.copy()
+        await update_atoll(run)
+        run.add("new")
+        await asyncio.sleep(60.0)
+        assert not any(named(run, "commit", name) for name in NAMES)
+        for name in (*NAMES, "new"):
+            assert [fields["state"] for fields in named(run, "state", name)] == ["paused"]
+            assert [fields["message"] for fields in named(run, "warning", name)] == [UPGRADE_ADVICE]
+
+        base = await find_base(run)
+        assert before.momentum.any()
+        assert base.digest == before.digest()
+        settings = Manifest.from_dict(history.upgraded(old.manifest.model_dump()))
+        await run.publish(seal(old.next_transition("set", [base], now=100, settings=settings), SIGNER), ["a"])
+        assert await run.until(lambda: len(run.running(run.log.newest)) == 4, run.manifest.round.silence)
+        assert {peer.replica.state.digest() for _, peer in run.running(run.log.newest)} == {before.digest()}
+        await reach(run, base.head.outer_step + 2)
+
+    play(run, main)
+    assert not named(run, "restored")
