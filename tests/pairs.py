@@ -35,6 +35,7 @@ GROUPS = (
     ("no overlap", "overlap"),
     ("one fragment", "fragments"),
     ("open", "tickets"),
+    ("one phase", "phases"),
     ("no checks", "checks"),
 )
 """A run has one feature of each group. Several GPUs and the relay are no settings of a run, but of its nodes."""

@@ -321,7 +321,6 @@ class Gate:
             newcomers=[self._newcomer(peer) for peer in self._seats],
             returning=len(expected) - len(trusted),
             has_auditor=self._has_auditor,
-            is_auditor_member=self._auditor in expected and phase.manifest.round.contributors > 1,
             is_running=phase.state == "running",
             is_stopped=phase.state == "stopped",
             is_finished=newest is not None and newest.outer_step >= phase.manifest.outer_steps,

@@ -92,8 +92,6 @@ class Situation:
     returning: int = 0
     """The trusted nodes that were there a moment ago, and may only be restarting or entering a new phase."""
     has_auditor: bool = True
-    is_auditor_member: bool = False
-    """Whether one of those nodes is the auditor. With atoll 0.9.0, it audits only while the others fill the quorum."""
     is_running: bool = True
     is_stopped: bool = False
     is_finished: bool = False
@@ -124,8 +122,7 @@ def may_enter(situation: Situation) -> Admit | Wait:
     if situation.is_finished:
         return Wait.FINISHED
     members = len(situation.trusted) + situation.returning + len(situation.newcomers)
-    needed = situation.quorum + 1 if situation.is_auditor_member else situation.quorum
-    if members < needed:
+    if members < situation.quorum:
         return Admit.QUORUM  # Without a round, nobody could ever pass an audit.
     if not situation.has_auditor:
         return Wait.NO_AUDITOR

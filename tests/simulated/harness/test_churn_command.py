@@ -230,7 +230,7 @@ def test_the_replay_command_preserves_empty_and_joined_arguments(
         ("--unplanned --vary --silence 1", "--vary draws --silence"),
         ("--seed 5 --seeds 1", "not allowed with"),
         ("--overlap 100", "make no run"),
-        ("--unplanned --check", "need --protocol 4"),
+        ("--unplanned --dishonest huge", "needs a robust run"),
         ("--set stages.count=2", "without stages"),
         ("--set access.admit=ticket", "with --tickets"),
         ("--expect 3:stall", "a seed that is not run"),

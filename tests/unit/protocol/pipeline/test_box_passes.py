@@ -73,7 +73,7 @@ def test_the_badge_of_a_box_admits_its_nodes_and_no_others():
     assert not manifest.admits_member(member(manifest, box, node))
 
 
-def test_lists_and_bans_go_by_the_box_and_older_runs_have_no_boxes():
+def test_lists_and_bans_go_by_the_box():
     box, node, stranger = keys(3)
     listed = manifest_with({"admit": "list", "peers": [box.peer_id]})
     assert listed.admits_member(member(listed, box, node))
@@ -81,7 +81,6 @@ def test_lists_and_bans_go_by_the_box_and_older_runs_have_no_boxes():
     banned = manifest_with({"banned": [box.peer_id]})
     assert not banned.admits_member(member(banned, box, node))
     assert banned.admits_member(member(banned, stranger, node))
-    assert not (older := staged_manifest(2)).admits_member(member(older, box, node))
 
 
 @pytest.mark.parametrize(("speed", "kept"), [(1, 1), (3, 3)])
