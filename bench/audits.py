@@ -377,7 +377,7 @@ CASES = {
     "restarts": Case(swarm={"keep_every": 5.0}, fault=restart_members),
     "stale work": Case(fault=cut_members_off),
     "a mixture": Case(mixture),
-    "sorted data": Case(lambda folder: {"data": write_topics(folder), "words": ["data.sampling=1"]}),
+    "sorted data": Case(lambda folder: {"data": write_topics(folder)}),
     "AdamW": Case(lambda folder: {"optimizer": "adamw"}),
     "one step": Case(lambda folder: {"optimizer": "adamw"}, swarm={"steps": {"p0": 40 * STEP_TIME}}),
     "dropout": Case(fine_tuning("gpt2")),

@@ -59,7 +59,6 @@ class Run:
     robust: bool = False
     allowance: int = 1
     """The speed that counts for every peer. Only fast ones use it, so this equals granting it in their tickets."""
-    is_strict: bool = True
     is_divided: bool = False
     scaling: bool = False
     max_group: int = 16
@@ -83,7 +82,6 @@ def variant(name: str, **options: Any) -> list[Run]:
 
 
 FAST_PAIR = Run("two fast", speeds=(4, 4, 1, 1, 1, 1, 1, 1))
-RELEASED = replace(FAST_PAIR, allowance=0, options={"quorum": 2})
 HONEST = Run("eight alike")
 
 
@@ -95,9 +93,8 @@ def attack(run: Run, name: str, **changes: Any) -> Run:
 def granted(speed: int, *, is_divided: bool = True) -> list[Run]:
     """Return runs in which two of eight peers have a speed. Each attack is compared with itself without the speed."""
     fast = Run(f"speed {speed}", robust=True, is_divided=is_divided, speeds=(speed, speed, 1, 1, 1, 1, 1, 1))
-    before = replace(fast, name=f"{fast.name}: honest, not strict", allowance=speed, is_strict=False)
-    runs = [replace(before, against=before.name)]
-    runs.append(replace(fast, name=f"{fast.name}: honest", allowance=speed, against=before.name))
+    honest = f"{fast.name}: honest"
+    runs = [replace(fast, name=honest, allowance=speed, against=honest)]
     attacks = {
         "reversed": replace(fast, factor=-1.0),
         "doubled": replace(fast, factor=2.0),
@@ -133,16 +130,11 @@ CASES = {
     ],
     "granted": [*granted(4), *granted(16)],
     "granted-own-batches": granted(4, is_divided=False),
-    "few-fast-protocol-3": [
-        *pair(RELEASED),
-        attack(RELEASED, "they send −10 times"),
-        attack(RELEASED, "they send −1 times", factor=-1.0),
-    ],
     "crowded": [
         Run("one group of 16", peers=16),
         Run("groups of 4", peers=16, max_group=4),
         Run("groups of 4, scaled", peers=16, max_group=4, scaling=True),
-        Run("groups of 4, scaled, robust", peers=16, max_group=4, scaling=True, robust=True, allowance=0),
+        Run("groups of 4, scaled, robust", peers=16, max_group=4, scaling=True, robust=True),
     ],
     "overflowing": [
         Run("one group of 10", peers=10),
@@ -216,7 +208,7 @@ def train(run: Run, seed: int, codec: str = "int8") -> Outcome:
         batch=BATCH,
         max_group=run.max_group,
         state={"chunk": CHUNK},
-        round=rules | {"strict": run.robust and run.is_strict},
+        round=rules,
         outer={"group_scaling": run.scaling},
         **options,
     )

@@ -44,7 +44,6 @@ class Run:
             batch=BATCH,
             rounds=rounds,
             round={"inner_steps": inner_steps, "silence": SILENCE},
-            access={"steerable": True},
             state={"checkpoint_every": 1000},
         ).sign(harness.OWNER)
         self._here, self._key = here, here.folder / "owner.key"

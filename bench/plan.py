@@ -99,7 +99,6 @@ def churn(folder: Path, seeds: int) -> Iterator[Row]:
             "hours": 0.5,
             "seeds": f"1..{seeds}",
             "json": results,
-            "protocol": 1,
         }
         command = [sys.executable, "-m", "tests.churn", *(f"--{name}={value}" for name, value in options.items())]
         subprocess.run(command, stdout=sys.stderr, check=True)

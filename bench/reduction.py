@@ -69,9 +69,7 @@ from .support.push import BARE, STREAMS
 LOOPBACK = "127.0.0.1"
 CLOSEST = {"float32": ["none"], "float16": ["float16"], "int8": ["uniform8", "blockwise"]}
 """Which of hivemind's codecs a codec is compared with; the closest that it has for those not named."""
-MERGING = {
-    "default": new_run("round"), "mean": {}, "robust": {"robust": True}, "checked": {"robust": True, "check": True}
-}  # fmt: skip
+MERGING = {"default": new_run("round"), "mean": {}, "robust": {"robust": True, "allowance": 1}}
 """The manifest's ``[round]`` fields for each choice of ``--merging``."""
 COLUMNS = [
     ("system", "system", "s"), ("codec", "codec", "s"), ("peers", "peers", "d"), ("millions", "M params", ".0f"),
@@ -515,7 +513,7 @@ def main() -> None:
         "--merging",
         default="default",
         choices=MERGING,
-        help="default is as in a new run; robust is only round.robust, and checked adds round.check",
+        help="default is as in a new run; robust is only round.robust",
     )
     parser.add_argument("--chunk", type=chunk, default=0, help="elements per chunk (default: as in a new manifest)")
     parser.add_argument(

@@ -133,7 +133,6 @@ def simulated_boxes(job: Job) -> float:
         inner_steps=BOX_STEPS,
         silence=20.0,
         batch=settings.batch,
-        protocol=4,
         parameters=round(parameters),
         stages={"activations": "int8"},
         codec={"name": settings.codec},

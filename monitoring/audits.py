@@ -7,9 +7,7 @@ import msgspec
 from atoll.protocol.audit.book import AuditBook
 from atoll.protocol.audit.records import Activity, TrackRecord
 from atoll.protocol.membership.newcomers import Seats
-from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
-from atoll.protocol.rules.tables.audit_section import AUDIT_PROTOCOL
 from atoll.protocol.watch.messages import public_reason
 
 
@@ -60,7 +58,7 @@ def audits_of(book: AuditBook, phase: Phase, *, is_known: bool = True, seats: Se
     obstacle = public_reason(activity.obstacle) if manifest.audit.auditor else ""
     return Audits(
         auditor=manifest.audit.auditor,
-        obstacle=_obstacle_of(manifest),
+        obstacle=manifest.audit_obstacle,
         removes=manifest.removes_failed,
         is_known=is_known,
         records=records,
@@ -70,12 +68,3 @@ def audits_of(book: AuditBook, phase: Phase, *, is_known: bool = True, seats: Se
         active_at=book.active_at(phase) if manifest.audit.auditor else None,
         seats=seats,
     )
-
-
-def _obstacle_of(manifest: Manifest) -> str:
-    """Return what keeps ``atoll run audit`` from giving the run an auditor, or an empty string."""
-    if manifest.audit_obstacle or manifest.audit.auditor:
-        return manifest.audit_obstacle
-    if manifest.protocol < AUDIT_PROTOCOL:
-        return f"protocol {manifest.protocol}"
-    return "" if manifest.is_steerable else "access.steerable = false"

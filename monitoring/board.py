@@ -191,12 +191,6 @@ class Board:
                     values["tokens_per_second"] = None if pace is None else pace.tokens_per_second
                     scalars = {f"round/{name}": value for name, value in values.items() if value is not None}
                     self._on_scalars(commit.outer_step, scalars)
-        has_only_records = all(peer.device is None and peer.stage is None for peer in update.peers)
-        if update.peers and has_only_records and not update.phases:
-            # Nodes of version 0.1.0 serve no commits to a monitor outside their access list, so records count too.
-            best = max(update.peers, key=lambda peer: (peer.weight, peer.outer_step))
-            if best.outer_step and (not self._pace or best.weight >= self._pace[-1].tokens):
-                self._advance(_Step(self._clock(), best.outer_step, best.weight))
         self._record_tokens()
         self.history.name_contributors((peer.peer, peer.name) for peer in update.peers)
         if ratios := [peer.tokens_per_sample for peer in update.peers if peer.tokens_per_sample]:
@@ -226,7 +220,7 @@ class Board:
 
     def _record_tokens(self) -> None:
         last = self._last_step
-        is_running = self._halt is None and last.outer_step < self.run.outer_steps
+        is_running = self._halt is None and not self.run.needs_upgrade and last.outer_step < self.run.outer_steps
         nodes = sum(peer.state in LIVE and not peer.is_observer for peer in self._peers)
         self._recorder.note(
             self._updated,
@@ -429,9 +423,7 @@ class Board:
         clipped = offenders(standings, names)[:OFFENDERS]
         banned = frozenset(run.banned)
         riders = history.free_riders()
-        suspected = suspects(
-            self._lies, riders, clipped, names=names, banned=banned, removal=run.removal, audits=self._audits
-        )
+        suspected = suspects(self._lies, riders, clipped, names=names, banned=banned, audits=self._audits)
         boxes = {row.peer: row.box for row in self._peers if row.box}
         self._marks = _marks(suspected, banned, boxes)
         latest = {name: history.curves.last(METRIC + name) for name in history.curves.metrics}
@@ -440,6 +432,7 @@ class Board:
             quorum=run.quorum,
             stages=run.stages,
             is_complete=last.outer_step >= run.outer_steps,
+            needs_upgrade=run.needs_upgrade,
             phase=history.phases[-1] if history.phases else None,
             problems=self._problems,
             compute=None,

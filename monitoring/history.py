@@ -71,7 +71,7 @@ class History:
             self._db.executescript(SCHEMA + _SCHEMA + _CHAIN_SCHEMA.format(""))
             tables = self._db.execute("SELECT substr(name, 9) FROM sqlite_master WHERE name GLOB 'failures*'")
             self._suffixes: list[str] = [suffix for (suffix,) in tables]
-            for suffix in self._suffixes:  # An older version may have made fewer tables.
+            for suffix in self._suffixes:  # The stored history of an earlier release may have fewer tables.
                 self._db.executescript(_CHAIN_SCHEMA.format(suffix))
             stored = self._db.execute("SELECT id FROM run").fetchone()
             if stored is None:
@@ -142,7 +142,7 @@ class History:
         pairs = zip(self.phases, phases, strict=False)
         known = next((n for n, (old, new) in enumerate(pairs) if old.id != new.id), min(len(self.phases), len(phases)))
         if known == len(phases):
-            self.phases[:known] = phases  # The rows of an older version lack some fields.
+            self.phases[:known] = phases  # The rows that an earlier release has stored lack some fields.
             return False
         # A stored phase that has lost against another with its number is abandoned too.
         step, first = min(one.outer_step for one in (*self.phases[known:], *phases[known:])), phases[known].number

@@ -31,7 +31,6 @@ from atoll.protocol.watch.messages import (
     Details,
     GetCommits,
     GetReport,
-    GetStatus,
     Loss,
     Request,
     Status,
@@ -60,8 +59,6 @@ STATUS_LASTS = 15.0
 """Seconds for which a status counts as current, in addition to the time that asking all peers takes."""
 CENSUS_EVERY = 4.0
 """Seconds between two reads of the peer records. Large runs are read less often."""
-RELEASED_FOR = 60.0
-"""Seconds for which a peer that has sent no details is asked only for what version 0.2.0 serves."""
 MAX_HELD = 1024
 """The most pages of commits that wait for the other chains."""
 
@@ -78,7 +75,6 @@ class _Polled:
     is_observer: bool = False
     request: GetReport = GetReport()  # noqa: RUF009 - It is frozen.
     """Asks for what is new since the last status with details."""
-    released_until: float = -math.inf
     silent_since: float = math.inf
     """The Unix time since which it cannot be reached, if it has answered before."""
 
@@ -191,7 +187,7 @@ class Poller:
             self._census, self._records = census, {PeerId(record.peer): (chain, record) for chain, record in found}
 
     async def _keep_syncing(self) -> None:
-        """Fetch with ``sync/1`` the commits that ``watch/1`` has not delivered, because older nodes do not serve it."""
+        """Fetch with ``sync/1`` the commits that ``watch/1`` has not delivered, as when only an archive has them."""
         while True:
             earlier, own = self._census, self._transport.peer_id
             await asyncio.sleep(CENSUS_EVERY)  # Only watch/1 tells when a commit was made, so it gets a head start.
@@ -276,13 +272,7 @@ class Poller:
     async def _status_of(self, peer: PeerId, polled: _Polled) -> Status:
         if self._feed is not None and peer == self._transport.peer_id:
             return self._feed.status(polled.request)
-        plain = GetStatus() if polled.status is None else GetStatus(polled.status.session, polled.status.count)
-        if self._transport.now() < polled.released_until:
-            return await ask(self._transport, peer, plain, Status, messages.STATUS_LIMIT)
-        status = await ask_report(self._transport, peer, polled.request, plain)
-        if status.details is None:
-            polled.released_until = self._transport.now() + RELEASED_FOR
-        return status
+        return await ask_report(self._transport, peer, polled.request)
 
     def _take_notes(self, peer: PeerId, status: Status, chain: int) -> None:
         # An evaluation can end after the next phase has begun, in which the peer may have no head yet.
@@ -316,7 +306,7 @@ class Poller:
         if own in self._records and is_helper(self._records[own][1]):  # A server does not poll itself.
             shown.setdefault(own, _Polled())
         update.peers = [row for peer, polled in shown.items() if (row := self._row(peer, polled)) is not None]
-        is_running = self._phase.state == "running"
+        is_running = self._phase.state == "running" and not self._phase.needs_upgrade
         update.problems = self._census.problems() if self._manifest.stage_manifests and is_running else []
         update.phases = self._phase_rows
         update.announcement = None if self._log is None else announcement_row(self._log)
@@ -334,8 +324,7 @@ class Poller:
         told = status or record
         if told is None or is_gone:
             return None
-        # The status of a node of version 0.2.0 has no head in a later stage.
-        head = record.head if record and record.head.outer_step > told.head.outer_step else told.head
+        head = told.head
         step = head.outer_step if head.height or told.state == "serving" else self._phase.outer_step
         is_reachable = messages.known_reachability(status, record)
         row = PeerRow(peer, printable(told.name), told.state, is_reachable, step, head.weight)
@@ -384,12 +373,9 @@ def bootstrap_records(records: list[Record]) -> list[Record]:
     return [replace(record, head=GENESIS, anchor=b"") for record in records if record.state == "serving"]
 
 
-async def ask_report(transport: Transport, peer: PeerId, request: GetReport, plain: GetStatus) -> Status:
-    """Return a peer's status with its details, or else its answer to ``plain``. It raises like :func:`ask`."""
-    try:
-        return await ask(transport, peer, request, Status, messages.STATUS_LIMIT)
-    except StreamClosed:
-        return await ask(transport, peer, plain, Status, messages.STATUS_LIMIT)
+async def ask_report(transport: Transport, peer: PeerId, request: GetReport) -> Status:
+    """Return a peer's status with its details. It raises like :func:`ask`."""
+    return await ask(transport, peer, request, Status, messages.STATUS_LIMIT)
 
 
 async def ask_commits(transport: Transport, peer: PeerId, above: int, manifest: Manifest) -> Commits:

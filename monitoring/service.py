@@ -69,7 +69,6 @@ from .results.epochs import may_teach_facts, read_epoch, read_epoch_limit
 from .results.trend import decay_of, restart_of
 from .sources import Sources
 from .stored import was_diverged
-from .suspects import removal_of
 from .updates import About, Expiry, Lock, Notice, RelayRow, RunInfo, Settings, Unlock, Update
 
 SOURCE = "monitor"
@@ -457,15 +456,14 @@ def describe_run(
         unit_of(manifest),
         about,
         len(manifest.chains),
-        manifest.is_steerable,
-        manifest.access.banned,
-        removal_of(manifest),
-        planned=manifest.round.nodes if manifest.round.is_guarded else 0,
+        banned=manifest.access.banned,
+        needs_upgrade=manifest.is_outdated,
+        planned=manifest.round.nodes if manifest.round.robust else 0,
         counts_steps=manifest.round.by not in ("time", "tokens"),
         seats=manifest.round.max_group if manifest.has_seats else 0,
         export=export_command(manifest, shown_address if admits else None),
         rules=None if manifest.stage_manifests else rules_of(manifest),
-        tune=f"atoll run tune {shown_address} --key owner.key" if manifest.is_steerable else None,
+        tune=f"atoll run tune {shown_address} --key owner.key",
         lower_rate=_lower_rate(manifest),
         extend=extend_command(manifest, shown_address),
         decay=decay_of(manifest),

@@ -35,11 +35,13 @@ class Suspect(TypedDict):
     pardon: str | None
 
 
-def removal_of(manifest: Manifest) -> str | None:
-    """Return the command that removes the peer whose id is appended to it, or None if the run allows none."""
-    if manifest.is_steerable:
-        return "atoll run ban ADDRESS --key owner.key"
-    return "atoll ticket revoke ADDRESS --key owner.key" if manifest.access.has_tickets else None
+def removal_of(manifest: Manifest) -> None:  # TEMPORARY
+    return None
+
+
+def ban_of(peer: str) -> str:
+    """Return the command that removes a peer."""
+    return f"atoll run ban ADDRESS --key owner.key {shlex.quote(peer)}"
 
 
 def pardon_of(peer: str) -> str:
@@ -59,7 +61,7 @@ def suspects(
     *,
     names: Mapping[str, str],
     banned: Collection[str],
-    removal: str | None,
+    removal: None = None,  # TEMPORARY
     audits: Audits | None = None,
 ) -> list[Suspect]:
     """Return a row for each finding, the gravest first. A removed member is less urgent than one that takes part.
@@ -70,7 +72,6 @@ def suspects(
         offenders: The rows of :func:`atoll.protocol.rules.offenders.offenders`.
         names: The names that are known, by peer id.
         banned: The peers that are banned already.
-        removal: The result of :func:`removal_of`.
         audits: The auditor's records.
     """
     records = {} if audits is None else audits.records
@@ -78,7 +79,7 @@ def suspects(
 
     def row(peer: str, kind: str, finding: str, outer_step: int | None = None) -> Suspect:
         needs_removal = peer not in banned and peer not in removed and kind != NO_EVIDENCE
-        can_pardon = kind in (FAILED_AUDITS, PARTIAL_WORK) and removal is not None
+        can_pardon = kind in (FAILED_AUDITS, PARTIAL_WORK)
         return {
             "peer": peer,
             "name": names.get(peer, ""),
@@ -87,7 +88,7 @@ def suspects(
             "outer_step": outer_step,
             "banned": peer in banned,
             "removed": peer in removed,
-            "command": f"{removal} {shlex.quote(peer)}" if needs_removal and removal is not None else None,
+            "command": ban_of(peer) if needs_removal else None,
             "pardon": pardon_of(peer) if can_pardon else None,
         }
 

@@ -61,10 +61,9 @@ class RunInfo(msgspec.Struct, frozen=True):
     """What the commits count: ``tokens``, or the ``samples`` of a user's own loop."""
     about: About = About()
     stages: int = 1
-    is_steerable: bool = False
     banned: tuple[str, ...] = ()
-    removal: str | None = None
-    """The command that removes the peer whose id is appended to it."""
+    needs_upgrade: bool = False
+    """See :attr:`atoll.protocol.rules.phases.Phase.needs_upgrade`."""
     is_shut_out: bool = False
     """Whether this is a server that the run's peers do not answer, because the owner has not signed it."""
     planned: int = 0
@@ -80,11 +79,11 @@ class RunInfo(msgspec.Struct, frozen=True):
     rules: RoundRules | None = None
     """None in a run with stages, whose compute is not measured."""
     tune: str | None = None
-    """The command with which the owner tunes the run, if it can be steered."""
+    """The command with which the owner tunes the run."""
     lower_rate: str = ""
     """The setting that halves the learning rate, such as ``inner.lr=0.01``."""
     extend: str | None = None
-    """The command that continues the run after its end, if it can be steered."""
+    """The command that continues the run after its end."""
     decay: Decay = "none"
     restart: int = 0
     """The outer step at which an extension has raised the learning rate again, or 0."""

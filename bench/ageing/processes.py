@@ -16,7 +16,7 @@ harness: Any = import_module("tests.real.harness")
 driver: Any = import_module("tests.releases.driver")
 
 PATIENCE = 3600.0
-"""The seconds for any one thing. A server of protocol 6 needs many minutes for some."""
+"""The seconds for any one thing."""
 
 
 class Ended(NamedTuple):

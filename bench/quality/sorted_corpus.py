@@ -1,6 +1,6 @@
 """Measures what a sorted corpus costs in loss, and what mixing it costs in downloads.
 
-    python -m bench.quality.sorted_corpus loss [--seeds 3] [--orders shuffled sorted narrow unmixed]
+    python -m bench.quality.sorted_corpus loss [--seeds 3] [--orders shuffled sorted narrow]
     python -m bench.quality.sorted_corpus download
 
 ``loss`` trains a byte-level toy for one epoch on four replicas, with the defaults of a new run, the real schedule and
@@ -55,9 +55,8 @@ ORDERS = {
     "shuffled": ("shuffled", 1_000_000),
     "sorted": ("sorted", 1_000_000),
     "narrow": ("sorted", 150_000),
-    "unmixed": ("sorted", None),
 }
-"""Each trial's folder and window in bytes. "narrow" mixes about four files, and "unmixed" is ``sampling = 1``."""
+"""Each trial's folder and window in bytes. "narrow" mixes about four files."""
 CORPORA = [
     (800, 400, 12, 0.03), (800, 100, 12, 0.25), (800, 100, 12, 1), (100, 100, 12, 1), (100, 100, 12, 4),
     (100, 100, 4, 4), (30, 100, 12, 4), (16, 60, 4, 4), (5000, 2, 12, 4), (400, 50, 32, 2),
@@ -125,12 +124,12 @@ def write_corpus(folder: Path) -> np.ndarray:
     return np.frombuffer("\0".join(test).encode(), np.uint8)
 
 
-def train(folder: Path, sampling: int, seed: int, test: np.ndarray) -> tuple[float, float]:
+def train(folder: Path, seed: int, test: np.ndarray) -> tuple[float, float]:
     """Return the loss on ``test`` after an epoch, and the run's own validation loss."""
     from bench.support.replicas import Replicas
 
     values = {f"model.{key}": value for key, value in (SIZES | {"seed": seed}).items()}
-    values |= {"inner.batch": BATCH, "round.inner_steps": INNER_STEPS, "data.sampling": sampling}
+    values |= {"inner.batch": BATCH, "round.inner_steps": INNER_STEPS}
     given = RunSettings({**values, "data.path": [str(folder)]})
     tokens = len(LANGUAGES) * LANGUAGE_BYTES * 49 // 50  # The rest is held out, or does not fill a sequence.
     manifest = make_draft(DraftOptions(given, tokens, NODES)).manifest
@@ -164,7 +163,7 @@ def compare_losses(names: Sequence[str], seeds: int) -> int:
         for name in names:
             folder, window = ORDERS[name]
             with mock.patch.object(DataConfig, "mix_bytes", window):
-                results = [train(Path(scratch, folder), 2 if window else 1, seed, test) for seed in range(seeds)]
+                results = [train(Path(scratch, folder), seed, test) for seed in range(seeds)]
             losses, validations = zip(*results, strict=True)
             means[name] = fmean(losses)
             by_seed = ", ".join(f"{loss:.3f}" for loss in losses)
@@ -200,15 +199,14 @@ def downloaded(schedule: Schedule, shard: Shard, size: int, spans: Spans) -> int
     return total
 
 
-def download_ratios(files: int, megabytes: int, nodes: int, epochs: float, sampling: int) -> tuple[float, float]:
+def download_ratios(files: int, megabytes: int, nodes: int, epochs: float) -> tuple[float, float]:
     """Return the downloads of all nodes over their need, and the highest of any node over its allowance."""
     size = megabytes * 1_000_000
     shard = Shard(1, size // 3, max(2 * size // shard_size(files * size), 1))
     index = Index(1, [IndexedFile("", [FilePiece(size, "")])] * files, [shard] * files)
-    schedule = Schedule(index, 2048, 0, 8192, mix_bytes=DataConfig(sampling=sampling).mix_bytes)
-    if sampling == 2:
-        mix_mb = affordable_mix_mb(schedule, int(epochs * schedule.units), schedule.units, nodes)
-        schedule = Schedule(index, 2048, 0, 8192, mix_bytes=mix_mb * 1_000_000)
+    schedule = Schedule(index, 2048, 0, 8192, mix_bytes=DataConfig().mix_bytes)
+    mix_mb = affordable_mix_mb(schedule, int(epochs * schedule.units), schedule.units, nodes)
+    schedule = Schedule(index, 2048, 0, 8192, mix_bytes=mix_mb * 1_000_000)
     speeds = np.random.default_rng(0).permutation(np.linspace(1, 3, nodes))
     wants = (speeds / speeds.sum() * epochs * schedule.units / ROUNDS).astype(int).tolist()
     manifest = SimpleNamespace(data={"epoch_units": schedule.units}, round=SimpleNamespace(max_lease=max(wants)))
@@ -220,12 +218,11 @@ def download_ratios(files: int, megabytes: int, nodes: int, epochs: float, sampl
 
 def compare_downloads() -> int:
     highest = 0.0
-    print("Downloads over the need, and the worst node's over its allowance. In brackets, with data.sampling = 1.")
+    print("Downloads over the need, and the worst node's over its allowance.")
     for corpus in CORPORA:
-        ratio, worst = download_ratios(*corpus, sampling=2)
-        old_ratio, old_worst = download_ratios(*corpus, sampling=1)
+        ratio, worst = download_ratios(*corpus)
         name = "{} files of {} MB, {} nodes, {} epochs".format(*corpus)
-        print(f"{name}: {ratio:.2f} ({old_ratio:.2f}), {worst:.2f} ({old_worst:.2f})", flush=True)
+        print(f"{name}: {ratio:.2f}, {worst:.2f}", flush=True)
         highest = max(highest, worst)
     return int(highest > 1)
 

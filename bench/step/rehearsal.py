@@ -65,7 +65,7 @@ def readme_run(folder: Path) -> tuple[Any, Any]:
     rows = [{"messages": chat(question, fact.answer)} for fact in facts for question in fact.questions]
     file = folder / "chats.jsonl"
     file.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    data = {"source": "files", "path": str(file), "examples": True, "reader": 4, "packing": "single"}
+    data = {"source": "files", "path": str(file), "packing": "single"}
     draft = {"model": {"source": "hf", "name": MODEL, "lora_rank": 8}, "data": data | {"rehearsal": REHEARSAL}}
     tables = Tables.of(build_manifest(draft, digest=False).model_dump())
     return tables.model, open_samples(tables.data, spec_of(tables.model))

@@ -57,7 +57,7 @@ def print_run(record: Row) -> None:
     first, last = window(record)
     rounds = (last["outer_step"] - first["outer_step"]) / rules.fragments
     print(
-        f"protocol {manifest.protocol}: inner steps {rules.inner_steps}, fragments {rules.fragments}, "
+        f"inner steps {rules.inner_steps}, fragments {rules.fragments}, "
         f"overlap {rules.overlap}, {manifest.codec.name}; counted {rounds:g} rounds in {last['t'] - first['t']:.0f} s"
     )
     curve = loss_curve(record)

@@ -86,7 +86,7 @@ def parse() -> argparse.Namespace:
     add("--seed", type=at_least(0), default=0)
     add("--seconds", type=above_zero, default=420.0, help="how long each run trains")
     add("--tokens", type=at_least(1), default=3_600_000, help="the budget, from which the length of a round is planned")
-    add("--set", action="append", default=[], metavar="KEY=VALUE", help="another setting, such as protocol=5")
+    add("--set", action="append", default=[], metavar="KEY=VALUE", help="another setting, such as codec.name=int4")
     add("--json", type=rows_file, metavar="FILE", help="keep the runs, and reuse those that it holds")
     return parser.parse_args()
 

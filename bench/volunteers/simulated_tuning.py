@@ -165,7 +165,7 @@ def main() -> int:
     parser.add_argument("cases", nargs="*", metavar="CASE", help=f"any of {', '.join(CASES)}; by default all")
     parser.add_argument("--rounds", type=at_least(5), default=8, help="the rounds before each measurement")
     parser.add_argument("--seed", type=at_least(0), default=0)
-    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="such as protocol=5")
+    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="such as codec.name=int4")
     options = parser.parse_args()
     if unknown := [case for case in options.cases if case not in CASES]:
         parser.error(f"there is no case {unknown[0]}; the cases are {', '.join(CASES)}")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -19,9 +18,10 @@ from atoll.protocol.base.units import format_duration, format_rate, human_bytes,
 from ..compute.server_traffic import MonthUse
 from ..results.drift import DRIFT
 from ..results.verdict import OWNER
-from ..suspects import FAILED_AUDITS, NO_EVIDENCE, describe_failures, pardon_of
+from ..suspects import FAILED_AUDITS, NO_EVIDENCE, ban_of, describe_failures, pardon_of
 from ..updates import Expiry
 from ..view.judgements import (
+    awaits_upgrade,
     date_status,
     expected_end,
     has_diverged,
@@ -116,8 +116,8 @@ def _is_running(facts: Facts) -> bool:
     return is_running(facts.view) and not facts.view.run.is_shut_out
 
 
-def _steering(facts: Facts, action: str, words: str = "") -> str | None:
-    return f"atoll run {action} {OWNER} {words}".strip() if facts.view.run.is_steerable else None
+def _steering(facts: Facts, action: str, words: str = "") -> str:
+    return f"atoll run {action} {OWNER} {words}".strip()
 
 
 def _have_nodes_diverged(facts: Facts) -> bool:
@@ -133,12 +133,10 @@ def _diverging(facts: Facts) -> Judgement:
         text = "The run has diverged, so the server has paused it. The nodes wait with their GPUs free."
     else:
         text = "Most nodes have reported a loss that has risen sharply or is not finite."
-    if not view.run.is_steerable:
-        return Finding(f"{text} Start a new run with a lower learning rate.")
     loss = view.validation_loss or view.train_loss
     best_step = 0 if loss is None else loss.lowest_step
     rewind = _steering(facts, "rewind", f"--to {best_step} {view.run.lower_rate}")
-    if state_of(view) == "paused":  # A rewind does not end a pause.
+    if view.phase is not None and view.phase.status == "paused":  # A rewind does not end a pause.
         rewind = f"{rewind}\n{_steering(facts, 'resume')}"
     return Finding(f"{text} Go back to the lowest loss, and continue with a lower learning rate.", rewind)
 
@@ -203,7 +201,7 @@ def _few_nodes(facts: Facts) -> Judgement:
     text = " ".join(filter(None, [text, describe_date(view), "Ask for more volunteers"]))
     # A standstill is told again once it costs the date.
     subjects = frozenset(["late"] if date_status(view) == "late" else [])
-    if not (2 <= nodes < quorum and view.run.is_steerable):
+    if not 2 <= nodes < quorum:
         return Finding(f"{text}.", "atoll status ADDRESS", subjects)
     command = _steering(facts, "set", f"round.quorum={quorum_for(nodes)}")
     # The remedy is news to an organiser who was told while nobody was there.
@@ -219,6 +217,8 @@ def _late(facts: Facts) -> Judgement:
         return UNKNOWN
     if status != "late":
         return None
+    if awaits_upgrade(view):
+        return Finding(f"{describe_date(view)} It still waits for its upgrade.", _steering(facts, "upgrade"))
     if state_of(view) == "paused":
         return Finding(f"{describe_date(view)} It is still paused.", _steering(facts, "resume"))
     if expected_end(view) is None:  # The alert about the standstill names the date.
@@ -268,13 +268,11 @@ def _failed_audits(facts: Facts) -> Judgement:
         sentences.append(f"{outcome} only the credit for the work that the audits have found.")
     if len(told) > FAILURES_SHOWN:
         sentences.append(f"The page and atoll status list {len(told) - FAILURES_SHOWN} more.")
-    if not view.run.is_steerable:
-        return Finding(" ".join(sentences), None, frozenset(told))
 
     first = told[0]
     if first in active:
         sentences.append(f"{_who(facts, first)} may still take part, so ban it.")
-        command = f"{view.run.removal} {shlex.quote(first)}"
+        command = ban_of(first)
     else:
         sentences.append(f"If {_who(facts, first)} is honest and its machine is sound, unban it.")
         command = pardon_of(first)
@@ -316,8 +314,6 @@ def _auditor(facts: Facts) -> Judgement:
     else:
         return None
     text = f"{_who(facts, audits.auditor)} is the auditor, and {problem} Nobody checks the members' work. {remedy}"
-    if not view.run.is_steerable:
-        return Finding(f"{text}.")
     return Finding(f"{text}, or appoint another.", NAME_AUDITOR)
 
 
@@ -348,9 +344,8 @@ def _suspects(facts: Facts) -> Judgement:
         sentences.append(f"The page lists {len(rows) - len(gravest)} more.")
     if any(row["kind"] == "clipped" for row in gravest):
         sentences.append("A node that is clipped may be honest, if its data differs.")
-    command = gravest[0]["command"]
-    sentences.append("You can remove a suspect." if command else "This run cannot remove a node.")
-    return Finding(" ".join(sentences), command, frozenset(rows))
+    sentences.append("You can remove a suspect.")
+    return Finding(" ".join(sentences), gravest[0]["command"], frozenset(rows))
 
 
 def _relay(facts: Facts) -> Judgement:

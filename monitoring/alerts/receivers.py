@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import parse_qs, urlsplit
 
 from atoll.protocol.base.errors import NetworkError, UsageError, why_unreadable
+from atoll.protocol.base.retry import RetryDelay
 
 from .login_limit import limited_logins
 from .messages import Message
@@ -175,12 +176,13 @@ class Outbox:
         self._arrivals.put(message)
 
     def _work(self) -> None:
-        shortest, longest = RETRY_AFTER
-        delay = shortest
+        delay = RetryDelay(*RETRY_AFTER)
         while True:
-            self._collect(delay if self._waiting else None)
+            seconds = delay.next()
+            self._collect(seconds if self._waiting else None)
             self._send_waiting()
-            delay = min(2 * delay, longest) if self._waiting else shortest
+            if not self._waiting:
+                delay.reset()
 
     def _collect(self, timeout: float | None) -> None:
         """Wait for a new message, and take all that have arrived."""

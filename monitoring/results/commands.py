@@ -32,12 +32,10 @@ def export_command(manifest: Manifest, public_address: str | None) -> str:
     return f"{command} --merge" if may_have_adapters else command
 
 
-def extend_command(manifest: Manifest, shown_address: str) -> str | None:
-    """Return the command that makes a finished run half as long again, or None if it cannot be steered.
+def extend_command(manifest: Manifest, shown_address: str) -> str:
+    """Return the command that makes a finished run half as long again.
 
     The learning rate has decayed by then, often to zero, so the command enters the schedule again at its middle.
     """
-    if not manifest.is_steerable:
-        return None
     rounds = max(manifest.budget.rounds // 2, LEAST_EXTENSION)
     return f"atoll run extend {shown_address} --key owner.key --rounds {rounds} inner.schedule_done={RESTART}"

@@ -214,10 +214,6 @@ def _advice(
             return f"{passes}. Beyond {limit:g}, a model mostly memorises, so add data.", None
         text = "More training would probably help."
         extend = extend and re.sub(r"(?<= --rounds )\d+", lambda usual: str(min(int(usual[0]), rounds_left)), extend)
-        if not run.is_steerable:
-            text = f"{passes}, and up to {limit:g} would probably help."
-    if not run.is_steerable:
-        return f"{text} This run cannot be extended, but a new one can start from its export.", None
     if is_stopped:
         return f"{text} Resume the run.", f"atoll run resume {OWNER}"
     return f"{text} Extend the run, with a learning rate that decays again.", extend

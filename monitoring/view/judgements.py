@@ -22,14 +22,24 @@ DateStatus = Literal["on_time", "early", "late", "unknown"]
 
 
 def state_of(view: RunView) -> str:
-    """Return ``paused``, ``stopped``, ``finished``, ``waiting`` or ``training``."""
+    """Return ``paused``, ``stopped``, ``finished``, ``waiting`` or ``training``.
+
+    A run that waits for its upgrade counts as paused.
+    """
     if view.phase is not None and view.phase.status != "running":
         return view.phase.status
     if view.is_complete:
         return "finished"
+    if view.needs_upgrade:
+        return "paused"
     if _has_too_few_nodes(view) or view.problems:
         return "waiting"
     return "training"
+
+
+def awaits_upgrade(view: RunView) -> bool:
+    """Return whether the run has not ended, and cannot train before its organiser has upgraded it."""
+    return view.needs_upgrade and not is_over(view)
 
 
 def is_training(view: RunView) -> bool:

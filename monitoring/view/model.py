@@ -39,6 +39,8 @@ class RunView:
     """Whether all outer steps have been taken."""
     phase: PhaseRow | None
     """The newest phase, unless it is the first."""
+    needs_upgrade: bool = False
+    """Whether the newest phase has the rules of an earlier protocol, under which nobody trains."""
     problems: Sequence[str]
     """Why a run with stages cannot train."""
     compute: ComputeUse | None

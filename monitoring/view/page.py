@@ -1,4 +1,4 @@
-"""Gives a view the released shape of ``/api/run`` (docs/reference/monitoring.md). Nothing is judged here."""
+"""Gives a view the documented shape of ``/api/run`` (docs/reference/monitoring.md). Nothing is judged here."""
 
 from __future__ import annotations
 
@@ -102,6 +102,7 @@ def _run(view: MonitorView) -> Json:
         "run_id": run.run_id,
         "name": run.name,
         "state": judgements.state_of(view),
+        "needs_upgrade": view.needs_upgrade,
         "parameters": run.parameters,
         "quorum": run.quorum,
         "join": run.join,

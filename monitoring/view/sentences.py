@@ -9,10 +9,12 @@ from collections.abc import Mapping
 from atoll.protocol.base.event_log import is_missing, missing, quorum_remedy
 from atoll.protocol.base.units import format_duration, format_progress, several
 from atoll.protocol.membership.newcomers import Seats
+from atoll.protocol.rules.phases import UPGRADE_ADVICE
 from atoll.protocol.wire.ticket import format_time
 
 from ..audits import Audits
 from .judgements import (
+    awaits_upgrade,
     date_status,
     done_share,
     expected_end,
@@ -27,7 +29,7 @@ from .model import AbortedRound, MonitorView, RunView
 ABORTS = 3
 """The aborted rounds in a row after which the page says so in place of the next round."""
 NAME_AUDITOR = "atoll run audit ADDRESS --key owner.key --auditor NAME"
-PLAIN_OBSTACLES = {"round.robust = false": "no robust merging", "round.check = false": "no checks of its averages"}
+PLAIN_OBSTACLES = {"round.robust = false": "no robust merging"}
 """Volunteers read these sentences, and do not know the names of settings."""
 
 
@@ -40,6 +42,8 @@ def describe_next_round(view: MonitorView) -> str:
     live = view.live
     if view.run.is_shut_out:
         return "This server shows the run once the organiser has signed it."
+    if awaits_upgrade(view):
+        return f"{UPGRADE_ADVICE[0].upper()}{UPGRADE_ADVICE[1:]}."
     if state_of(view) == "paused":
         return "The run is paused until its organiser resumes it."
     if view.run.has_changed_data:
@@ -83,7 +87,7 @@ def _missing_quorum(view: MonitorView) -> str:
     usual_return = describe_return(view)
     if usual_return:
         sentence += f"; {usual_return}"
-    elif view.run.is_steerable and view.run.quorum > 2:
+    elif view.run.quorum > 2:
         sentence += f"; start more nodes, or {quorum_remedy(live_nodes)}"
     return f"{sentence}."
 

@@ -6,7 +6,6 @@ import ipaddress
 import re
 import time
 from dataclasses import dataclass
-from typing import TypeVar
 
 import httpx2
 import msgspec
@@ -22,7 +21,6 @@ from .download import download, is_loopback
 
 ANSWER_WITHIN = 10.0
 """Seconds for all requests to a page together."""
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True)
@@ -37,13 +35,6 @@ class ShownRun:
     phase: int = 0
     succession: Succession | None = None
     """Its signature has not been checked."""
-
-
-class _OlderPage(msgspec.Struct):
-    """The part of ``/api/run`` that has the address. Before 0.7.0, a page had no ``/api/address``."""
-
-    run_id: str
-    join: str | None
 
 
 def page_url(text: str) -> str:
@@ -82,9 +73,11 @@ def ask(page: str, secret: str | None = None) -> ShownRun:
     if secret is not None:
         answer = _ask_by_link(page, secret, deadline, connection)
     else:
-        plain = _decoded(download(page, "api/address", deadline, connection), PageAddress)
+        plain = _decoded(download(page, "api/address", deadline, connection))
         if plain is None:
-            return _ask_older(page, deadline)
+            raise AddressError(
+                f"{page} is not the page of an atoll run; open it in a browser, and check its port and path"
+            )
         answer = plain
     if answer.address is None and answer.admit == "list":
         raise AddressError(f"the run at {page} has an access list; ask the organiser for its full address (atoll:…)")
@@ -109,7 +102,7 @@ def _ask_by_link(page: str, secret: str, deadline: float, connection: Connection
         sealed = download(page, f"api/link?request={request.hex()}", deadline, connection)
     except PagePrivate:
         raise PagePrivate(f"the link to {page} is wrong or has been replaced; ask the organiser for the link") from None
-    answer = _decoded(open_answer(secret, request, sealed or b""), PageAddress)
+    answer = _decoded(open_answer(secret, request, sealed or b""))
     if answer is None:
         raise AddressError(
             f"the answer of {page} does not fit the link: another run is there now, or somebody on the way has "
@@ -133,22 +126,9 @@ def _shortcut(page: httpx2.URL, listener: str | None, run: RunAddress) -> str | 
     return str(shortcut) if shortcut.peer in run.peer_ids else None
 
 
-def _ask_older(page: str, deadline: float) -> ShownRun:
-    answer = _decoded(download(page, "api/run?limit=0&leaders=0", deadline, Connection()), _OlderPage)
-    if answer is None:
-        raise AddressError(f"{page} is not the page of an atoll run; open it in a browser, and check its port and path")
-    found = re.search(r"""atoll:[^\s'"]+""", answer.join or "")
-    if found is None:
-        raise AddressError(
-            f"{page} is served by an older atoll, and does not show its run's address; ask the organiser for the "
-            "address or an invitation"
-        )
-    return ShownRun(_parsed(page, found[0]))
-
-
-def _decoded(body: bytes | None, kind: type[_T]) -> _T | None:
+def _decoded(body: bytes | None) -> PageAddress | None:
     try:
-        return msgspec.json.decode(body or b"", type=kind)
+        return msgspec.json.decode(body or b"", type=PageAddress)
     except (msgspec.DecodeError, ValueError, RecursionError):
         return None
 

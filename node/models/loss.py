@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 import torch
 import torch.nn.functional as F
@@ -17,9 +17,7 @@ from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 
 from .device_batch import DeviceBatch, select
-
-if TYPE_CHECKING:  # That module imports this one, for the names that it had in 0.2.0.
-    from .network import Network, Outputs
+from .network import Network, Outputs
 
 TokenLosses = Callable[[Tensor, Tensor], Tensor]
 """Returns the cross-entropy of each row of logits, given the targets."""

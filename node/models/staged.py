@@ -97,7 +97,7 @@ def check_family(config: HFModelConfig) -> None:
             f"that can are {', '.join(FAMILIES)} and the built-in model"
         )
     if family == "gemma3" and not config.multimodal:
-        raise ManifestError("gemma3 with stages needs multimodal = true in [model], and protocol 4")
+        raise ManifestError("gemma3 with stages needs multimodal = true in [model]")
 
 
 def beyond_protocol_3(config: HFModelConfig) -> str | None:

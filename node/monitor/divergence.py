@@ -36,7 +36,7 @@ ADVANCED = 3
 
 RUN_REMEDY = (
     "the organiser should go back to before the divergence with lower learning rates (inner.lr, inner.adamw_lr, "
-    "outer.lr): by `atoll run rewind`, or below protocol 4 by `atoll manifest new --init-from`"
+    "outer.lr), by `atoll run rewind`"
 )
 NODE_REMEDY = (
     "other nodes keep training, so the cause is this node's device or data; check it with `atoll doctor`, or try "

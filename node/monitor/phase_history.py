@@ -14,7 +14,7 @@ from atoll.protocol.base.units import format_progress
 from atoll.protocol.membership.names import fetch_names
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.counting.padding import fill_of
-from atoll.protocol.rules.phases import Phase
+from atoll.protocol.rules.phases import UPGRADE_ADVICE, Phase
 from atoll.protocol.wire.address import RunAddress
 
 from .audit_state import describe_named, describe_short, fetch_book, named_rows, short_rows
@@ -87,7 +87,8 @@ def history_of(log: PhaseLog) -> dict[str, Any]:
         "name": log.first.name,
         "unit": unit_of(log.first),
         "fill": fill_of(log.newest.manifest.data),
-        "steerable": log.first.is_steerable,
+        "steerable": True,
+        "needs_upgrade": log.newest.needs_upgrade,
         "status": log.newest.state,
         "phases": [_phase(phase) for phase in log.phases],
         "announcements": [
@@ -128,10 +129,10 @@ def describe_history(fields: dict[str, Any]) -> list[str]:
         if phase["changes"] is None:
             lines.append("    upgrade atoll to read the settings of this change")
         lines += [f"    {describe_change(key, pair)}" for key, pair in (phase["changes"] or {}).items()]
-    if not fields["steerable"]:
-        lines.append("it was signed without access.steerable, which needs protocol 4, so it cannot be changed")
-    elif len(fields["phases"]) == 1:
+    if len(fields["phases"]) == 1:
         lines.append("it has not been changed")
+    if fields["needs_upgrade"] and fields["status"] != "stopped":
+        lines.append(UPGRADE_ADVICE)
     return lines + [
         f"{_moment(one['time'])}  {printable(describe_announcement(one))}" for one in fields["announcements"]
     ]

@@ -177,7 +177,7 @@ class RunClient:
         others = [peer for peer in dict.fromkeys(others) if peer not in self._address.peer_ids]
         peers = [*self._address.peer_ids, *self._transport.random.sample(others, min(ASKED, len(others)))]
         has_answered = await fetch_phases(self._transport, log, peers, min(timeout, PATIENCE))
-        if log.first.is_steerable and not has_answered and self._log is None:
+        if not has_answered and self._log is None:
             raise NetworkError("no peer told whether the run has been changed; check that the bootstrap peer is up")
         self._log = log
         if auditor_of(log.newest):
@@ -324,8 +324,7 @@ class RunClient:
             absent = mentioned - {"", *(record.peer for record in records)}
             names = await fetch_names(self._transport, self.bootstrap, POLL_TIMEOUT) if absent else {}
             snapshot = replace(snapshot, phase=phase, announcement=announcement_row(self._log), names=names)
-            archives = self.bootstrap if snapshot.is_steerable else ()
-            snapshot = replace(snapshot, restorable=await ask_ranges(self._transport, archives, POLL_TIMEOUT))
+            snapshot = replace(snapshot, restorable=await ask_ranges(self._transport, self.bootstrap, POLL_TIMEOUT))
         elif manifest is not None:
             print_warning("no peer told whether the run has been changed, so this may be out of date")
         if census is None:
@@ -360,8 +359,8 @@ class RunClient:
         return list((self._address if self._log is None else self._log.newest.address(self._address)).peer_ids)
 
     async def _lies(self) -> list[LieRow]:
-        is_checked = self._log is not None and any(one.manifest.round.robust for one in self._log.phases)
-        return await ask_lies(self._transport, dict.fromkeys(self.bootstrap)) if is_checked else []
+        is_robust = self._log is not None and any(one.manifest.round.robust for one in self._log.phases)
+        return await ask_lies(self._transport, dict.fromkeys(self.bootstrap)) if is_robust else []
 
     async def _snapshot(self, records: Iterable[Record], refused: int, patience: float) -> Snapshot:
         order = sorted(records, key=lambda r: (r.state not in TRAINERS, -r.tokens, r.name, r.peer))
@@ -383,7 +382,7 @@ class RunClient:
     async def _with_reports(self, snapshot: Snapshot) -> Snapshot:
         """Add what only the peers themselves know: why they wait, how their links keep up, and any divergence."""
         from atoll.monitoring.poller import ask_report
-        from atoll.protocol.watch.messages import GetReport, GetStatus, public_reason
+        from atoll.protocol.watch.messages import GetReport, public_reason
         from atoll.protocol.wire.connection import has_relay
 
         statuses: dict[str, Status] = {}
@@ -392,7 +391,7 @@ class RunClient:
         async def poll(record: Record) -> None:
             with contextlib.suppress(TransportError, TimeoutError):
                 async with asyncio.timeout(RELAYED_POLL_TIMEOUT if has_relay(record.addresses) else POLL_TIMEOUT):
-                    statuses[record.peer] = await ask_report(via, PeerId(record.peer), GetReport(), GetStatus())
+                    statuses[record.peer] = await ask_report(via, PeerId(record.peer), GetReport())
 
         now = self.wall()
         present = [record for record in snapshot.records if now - record.issued <= OVERDUE]
@@ -422,7 +421,7 @@ class RunClient:
 
     async def _survey(self, snapshot: Snapshot, present: list[Record], statuses: dict[str, Status]) -> Survey | None:
         is_halted = self._log is not None and self._log.newest.state != "running"
-        if self._surveyor is None or is_halted or snapshot.over:
+        if self._surveyor is None or is_halted or snapshot.needs_upgrade or snapshot.over:
             return None
         phase = 0 if self._log is None else self._log.newest.number
         admitted = [record for record in present if record.peer in (*(snapshot.admitted or ()), *self.bootstrap)]
@@ -463,13 +462,9 @@ class RunClient:
             return snapshot
         transport: Transport = self._transport
         boxes = {record.peer: manifest.box_of(record.peer, transport.passes) for record in snapshot.records}
-        snapshot = replace(
-            snapshot,
-            unit=unit_of(manifest),
-            fill=fill_of(manifest.data),
-            is_steerable=manifest.is_steerable,
-            boxes=boxes,
-        )
+        snapshot = replace(snapshot, unit=unit_of(manifest), fill=fill_of(manifest.data), boxes=boxes)
+        newest = manifest if self._log is None else self._log.newest.manifest
+        snapshot = replace(snapshot, needs_upgrade=newest.is_outdated)
         if self._log is not None and (phase := self._log.newest).number:
             manifest = phase.manifest
             if phase.state != "running":

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from atoll.monitoring.audits import Audits
-from atoll.monitoring.suspects import Suspect, removal_of, suspects
+from atoll.monitoring.suspects import Suspect, suspects
 from atoll.monitoring.updates import PeerRow
 from atoll.monitoring.view import judgements
 from atoll.monitoring.view.model import RunView
@@ -82,7 +82,8 @@ class Snapshot:
     """For each node that rests, the state to show."""
     unit: str = "tokens"
     """What the commits count: ``tokens``, or the ``samples`` of a user's own loop."""
-    is_steerable: bool = False
+    needs_upgrade: bool = False
+    """Whether the newest phase has the rules of an earlier protocol."""
     boxes: Mapping[str, str] = field(default_factory=dict)
     """The id of each peer's box, or else its own."""
     lies: Sequence[LieRow] = ()
@@ -128,7 +129,8 @@ class Snapshot:
             stages=len(self.stages) or 1,
             is_complete=self.over,
             phase=phase_row(self.phase) if self.phase is not None and self.phase.number else None,
-            problems=[] if self.census is None else self.census.problems(),
+            needs_upgrade=self.needs_upgrade,
+            problems=self.problems,
             compute=None if self.survey is None else self.survey.use,
             was_diverged=self.was_diverged,
             outlook=self.outlook,
@@ -179,16 +181,12 @@ class Snapshot:
         names = self._known_names()
         manifest = None if self.phase is None else self.phase.manifest
         banned = () if manifest is None else manifest.access.banned
-        removal = None if manifest is None else removal_of(manifest)
-        return suspects(
-            self.lies,
-            self.riders,
-            self.offenders or (),
-            names=names,
-            banned=banned,
-            removal=removal,
-            audits=self.audits,
-        )
+        return suspects(self.lies, self.riders, self.offenders or (), names=names, banned=banned, audits=self.audits)
+
+    @property
+    def problems(self) -> list[str]:
+        """Why a run with stages cannot train. One that needs its upgrade does not lack nodes."""
+        return [] if self.census is None or self.needs_upgrade else self.census.problems()
 
     @property
     def pace_setter(self) -> str | None:
@@ -241,6 +239,7 @@ class Snapshot:
     def to_json(self, now: float) -> dict[str, Any]:
         fields = self._own_json(now) | {
             "state": self.state,
+            "needs_upgrade": self.needs_upgrade,
             "announcement": msgspec.to_builtins(self.announcement),
             "phase": self.phase and self.phase.number,
             "restorable": self.restorable,
@@ -254,7 +253,7 @@ class Snapshot:
         if self.census is not None:
             stages = [stage._own_json(now) for stage in self.stages]
             fields["peers"] += [peer | {"stage": n} for n, stage in enumerate(stages) for peer in stage.pop("peers")]
-            fields |= {"stages": stages, "lanes": self.census.lanes, "problems": self.census.problems()}
+            fields |= {"stages": stages, "lanes": self.census.lanes, "problems": self.problems}
         return fields
 
     def _own_json(self, now: float) -> dict[str, Any]:

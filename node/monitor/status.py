@@ -19,6 +19,7 @@ from rich.text import Text
 from atoll.monitoring.phase_rows import phase_row
 from atoll.monitoring.suspects import describe_suspects
 from atoll.monitoring.view.judgements import (
+    awaits_upgrade,
     date_status,
     has_diverged,
     is_auditor_silent,
@@ -35,6 +36,7 @@ from atoll.protocol.base.file_lock import is_locked
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.state_folder import LOCK_FILE
 from atoll.protocol.base.units import format_progress, format_rate, several
+from atoll.protocol.rules.phases import UPGRADE_ADVICE
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.peer_records import Record, is_helper
 
@@ -157,6 +159,8 @@ def _progress(snapshot: Snapshot, now: float) -> list[Text]:
     if snapshot.state != "running":
         progress += f": the run is {snapshot.state}"
     lines = [Text(progress, "bold")]
+    if awaits_upgrade(view):
+        lines.append(Text(UPGRADE_ADVICE, "yellow"))
     if date := describe_date(view):
         lines.append(Text(date, "yellow" if date_status(view) == "late" else "cyan"))
     return lines
@@ -185,7 +189,7 @@ def _render_briefly(snapshot: Snapshot, now: float) -> RenderableType:
     columns = _used_columns(snapshot, BRIEF_COLUMNS)
     if snapshot.census is not None:
         title += f", in {several(snapshot.census.lanes, 'lane')} of {len(chains)} stages"
-        warnings += snapshot.census.problems()
+        warnings += snapshot.problems
         columns += ("stage",)
     summary = [*_progress(snapshot, now), Text(printable(title))]
     if snapshot.survey is not None:
@@ -246,7 +250,7 @@ def _render_run(snapshot: Snapshot, now: float) -> RenderableType:
         title += ", and the run has finished"
     stages = (_render_chain(stage, now, f"\nstage {number}") for number, stage in enumerate(snapshot.stages))
     bootstrap = [_table(snapshot, now)] if snapshot.records else []
-    return Group(Text(title), *(Text(line, "yellow") for line in census.problems()), *bootstrap, *stages)
+    return Group(Text(title), *(Text(line, "yellow") for line in snapshot.problems), *bootstrap, *stages)
 
 
 def _render_chain(snapshot: Snapshot, now: float, label: str) -> RenderableType:
@@ -339,7 +343,7 @@ def _problems(snapshot: Snapshot, now: float) -> list[str]:
         usual_return = describe_return(snapshot.view(now))
         if usual_return:
             means = usual_return
-        elif snapshot.is_steerable and snapshot.quorum > 2:
+        elif snapshot.quorum > 2:
             means += f"; start more nodes, or {quorum_remedy(snapshot.live(now))}"
         lines.append(f"{missing(snapshot.live(now), snapshot.quorum)}: {means}")
     if snapshot.capacity is not None and not snapshot.over and snapshot.live(now) > snapshot.capacity:

@@ -9,7 +9,7 @@ from rich.table import Column, Table
 
 from atoll.node.monitor.table_text import table_lines
 from atoll.protocol.base.printable import printable
-from atoll.protocol.base.units import format_rate, human_bytes, several
+from atoll.protocol.base.units import format_count, format_duration, format_rate, human_bytes, several
 from atoll.protocol.rules.pace import acceptable
 
 from . import disk_wear, report
@@ -18,7 +18,7 @@ from .planner import Plan
 from .prediction import Prediction
 from .search import TARGET
 from .traffic import LARGE
-from .units import LARGEST_BYTE_VOCABULARY, count, duration
+from .units import LARGEST_BYTE_VOCABULARY
 from .worth import Worth
 
 WIDTH = 100
@@ -39,7 +39,7 @@ class Trial:
         if not self.found.fits:
             return f"this machine's {self.device}, which lacks the memory for two nodes"
         seconds = self.found.finish + self.found.job.startup
-        return f"this machine's {self.device}, which the nodes share: about {duration(seconds)}"
+        return f"this machine's {self.device}, which the nodes share: about {format_duration(seconds)}"
 
 
 def plan_lines(plan: Plan) -> list[str]:
@@ -99,14 +99,14 @@ def _table(rows: dict[str, str]) -> list[str]:
 def _model(plan: Plan) -> str:
     shape = plan.found.job.shape
     choice = plan.options.given.model
-    text = f"{count(shape.trained)} parameters"
+    text = f"{format_count(shape.trained)} parameters"
     if shape.frozen:
-        text = f"{count(shape.trained)} trained and {count(shape.frozen)} frozen parameters"
+        text = f"{format_count(shape.trained)} trained and {format_count(shape.frozen)} frozen parameters"
     if plan.found.settings.stages > 1:
         text += f" in {plan.found.settings.stages} stages"
     is_preset = choice.preset and not (choice.init_from or choice.model)
     if is_preset and shape.vocab > LARGEST_BYTE_VOCABULARY:  # A preset's name counts its parameters with bytes.
-        text += f": a vocabulary of {shape.vocab:,} tokens adds {count(shape.embeddings)} in embeddings"
+        text += f": a vocabulary of {shape.vocab:,} tokens adds {format_count(shape.embeddings)} in embeddings"
     name = choice.init_from or choice.model or choice.preset
     return f"{printable(str(name))}, with {text}" if name else text
 
@@ -114,11 +114,11 @@ def _model(plan: Plan) -> str:
 def _budget(plan: Plan) -> str:
     tokens = plan.found.job.tokens
     if plan.epoch is None:
-        return f"{count(tokens)} tokens"
+        return f"{format_count(tokens)} tokens"
     epochs = tokens / plan.epoch.tokens
     amount = f"{epochs:,.0f}" if epochs >= 10 else f"{epochs:.2g}"
     unit = "epoch" if amount == "1" else "epochs"
-    return f"{count(plan.found.job.real_tokens)} tokens ({amount} {unit})"
+    return f"{format_count(plan.found.job.real_tokens)} tokens ({amount} {unit})"
 
 
 def _cards(found: Prediction) -> str:
@@ -148,7 +148,7 @@ def _needs(found: Prediction) -> str:
 def _time(plan: Plan) -> str:
     if math.isinf(plan.found.finish):
         return "never"
-    text = f"about {duration(plan.found.finish)}"
+    text = f"about {format_duration(plan.found.finish)}"
     deadline = plan.options.deadline
     if plan.end_with_hours is not None:
         text += f" of training at {plan.options.hours.describe()}, until about {format_date(plan.end_with_hours)}"

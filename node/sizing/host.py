@@ -56,8 +56,7 @@ class HostSettings:
     on_disk: frozenset[Role] = frozenset()
     """The permanent vectors that are memory-mapped. :func:`offloaded` and :func:`within_limit` choose them."""
     is_robust: bool = True
-    is_checked: bool = True
-    """Whether reducers keep the contributions as evidence (``round.check``)."""
+    """Whether reducers clip the contributions, and keep them as evidence."""
     is_rehearsing: bool = False
     is_audited: bool = False
     """Whether they keep that evidence for one more round."""
@@ -80,7 +79,6 @@ class HostSettings:
             encodes_on_device,
             processes,
             is_robust=rules.robust,
-            is_checked=rules.robust,
             is_rehearsing=bool(manifest.data.get("rehearsal")),
             is_audited=bool(manifest.audit.auditor),
         )
@@ -227,7 +225,7 @@ def disk_space(shape: ModelShape, settings: HostSettings, *, is_pretrained: bool
         temporary=2 * vector if shape.trained > SMALL else 0,
         offloaded=offloaded,
         model=2 * shape.total + initial_copy if is_pretrained else 0,
-        evidence=shelves * _group_bytes(shape, settings) if settings.is_checked else 0,
+        evidence=shelves * _group_bytes(shape, settings) if settings.is_robust else 0,
     )
 
 

@@ -75,7 +75,7 @@ def disk_writes(shape: ModelShape, settings: HostSettings, day: Workday) -> Disk
     saves = 0
     if keep_every and settings.fragments == 1:
         saves = math.floor(day.round_seconds / keep_every)
-    evidence = day.reduced * contribution_bytes(shape, settings) if settings.is_checked else 0
+    evidence = day.reduced * contribution_bytes(shape, settings) if settings.is_robust else 0
     changed = offloaded_bytes(shape, settings)
     if settings.shares_on_disk:  # The copy of a GPU's weights changes before a round and again after it.
         changed += 4 * shape.trained

@@ -30,6 +30,7 @@ from .failed_imports import print_with_cause
 from .host_limits import small_pools, thread_shortage
 from .private_files import private_opener
 from .process_limits import PR_SET_PDEATHSIG, prctl
+from .retry import RetryDelay
 
 STDERR_TAIL = 4000
 """The number of bytes at the end of a process's standard error that are kept for messages."""
@@ -166,14 +167,14 @@ async def keep_running(
     """
     clock = asyncio.get_running_loop().time
     shortest_delay, longest_delay = delays
-    delay = shortest_delay
+    delay = RetryDelay(shortest_delay, longest_delay)
     started_at = clock()
     while (cause := await run_once()) is not None:
         if clock() - started_at > longest_delay:
-            delay = shortest_delay
-        warn(f"{cause}. It restarts in {delay:.0f} s")
-        await asyncio.sleep(delay)
-        delay = min(2 * delay, longest_delay)
+            delay.reset()
+        seconds = delay.next()
+        warn(f"{cause}. It restarts in {seconds:.0f} s")
+        await asyncio.sleep(seconds)
         started_at = clock()
 
 

@@ -171,7 +171,7 @@ def quorum_for(here: int) -> int:
 
 
 def quorum_remedy(here: int) -> str:
-    """Return how the organiser of a steerable run lowers its quorum for the ``here`` peers that are present."""
+    """Return how the organiser of a run lowers its quorum for the ``here`` peers that are present."""
     return f"the organiser can lower the quorum with `atoll run set ADDRESS round.quorum={quorum_for(here)}`"
 
 

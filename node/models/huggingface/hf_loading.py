@@ -287,7 +287,7 @@ def _auto_class(config: Any, multimodal: bool) -> Any:
     is_encoder = type(config) in transformers.MODEL_FOR_MASKED_LM_MAPPING and not getattr(config, "is_decoder", False)
     if is_encoder or type(config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
         if is_multimodal(config):
-            raise ConfigError(f"{kind} is multimodal; set multimodal = true in [model], which needs protocol 4")
+            raise ConfigError(f"{kind} is multimodal; set multimodal = true in [model]")
         raise ConfigError(f"{kind} is not a causal language model; choose one such as HuggingFaceTB/SmolLM2-135M")
     return transformers.AutoModelForCausalLM
 
