@@ -23,6 +23,7 @@ from atoll.node.commands.options.help import explain, usage_of
 from atoll.node.models import config
 from atoll.protocol.rules.field_marks import NewRuns
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.versions import RETIRED
 
 DOCS = Path(__file__).parents[1] / "docs" / "reference"
 COMMAND = "python -m tests.reference"
@@ -181,8 +182,9 @@ def models_of(name: str, fields: dict[str, str]) -> list[type[BaseModel]]:
     candidates = dict.fromkeys(
         [Manifest.model_fields[name].annotation, *filter(inspect.isclass, vars(config).values())]
     )
+    known = fields.keys() | {key.removeprefix(f"{name}.") for key in RETIRED}
     models = [kind for kind in candidates if inspect.isclass(kind) and issubclass(kind, BaseModel)]
-    models = [kind for kind in models if kind.model_fields and kind.model_fields.keys() <= fields.keys()]
+    models = [kind for kind in models if kind.model_fields and kind.model_fields.keys() <= known]
     missing = fields.keys() - {key for kind in models for key in kind.model_fields}
     if missing:
         raise LookupError(f"no pydantic model defines the fields {sorted(missing)} of [{name}]")
@@ -203,9 +205,9 @@ def field_rows(model: type[BaseModel]) -> dict[str, list[str]]:
     return rows
 
 
-def table_blocks(models: list[type[BaseModel]]) -> Iterator[str]:
+def table_blocks(name: str, models: list[type[BaseModel]]) -> Iterator[str]:
     """Yield the fields that all variants of a table share, and then each variant's own fields."""
-    variants = [list(field_rows(model).values()) for model in models]
+    variants = [[row for key, row in field_rows(model).items() if f"{name}.{key}" not in RETIRED] for model in models]
     shared = [row for row in variants[0] if all(row in rows for rows in variants)]
     if shared:
         yield table(FIELD_COLUMNS, shared)
@@ -229,7 +231,7 @@ def manifest_page() -> str:
         table(FIELD_COLUMNS, top),
     ]
     for name, fields in tables.items():
-        blocks += [f"## [{name}]", *table_blocks(models_of(name, fields))]
+        blocks += [f"## [{name}]", *table_blocks(name, models_of(name, fields))]
     return "\n\n".join(blocks) + "\n"
 
 

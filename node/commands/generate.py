@@ -123,7 +123,7 @@ def generate(
     if chat:
         text = answer(found, [*messages, {"role": "user", "content": prompt}], length, temperature, seed, device)
     else:
-        text = sample(found.params, found.model, prompt, length, temperature, seed, device, found.data)
+        text = sample(found.params, found.model, prompt, length, temperature, seed, device, found.has_bos)
     if json:
         print_json({"checkpoint": str(checkpoint), "prompt": prompt, "text": text})
     else:
@@ -156,7 +156,7 @@ def _chat_model(found: Checkpoint, opening: Messages, device: str) -> Answerer:
     from atoll.node.training.generate import Answerer
 
     typer.echo(f"loading the model of outer step {found.metadata.outer_step:,} ...", err=True)
-    answerer = Answerer(found.model, found.data, device)
+    answerer = Answerer(found.model, found.data, device, has_bos=found.has_bos)
     answerer.prompt_tokens(Example([*opening, {"role": "user", "content": "Hello"}]))
     answerer.load(found.params)
     return answerer
@@ -198,6 +198,8 @@ def _held_out_answers(
     from atoll.node.training.generate import SHORT_ANSWER, Answerer
     from atoll.node.training.questions import held_out_questions
 
+    if not found.has_todays_validation:
+        print_warning("an earlier atoll has held out other data, so these weights may have learned these questions")
     spec = spec_of(found.model)
     tokenizer = load_tokenizer(spec.tokenizer_folder())
     with reporting():
@@ -208,7 +210,7 @@ def _held_out_answers(
         print_warning(
             f"the validation data has only {several(len(questions), 'question')}; a run with --val-data can have more"
         )
-    answerer = Answerer(found.model, data, device)
+    answerer = Answerer(found.model, data, device, has_bos=found.has_bos)
     rows = [
         {"prompt": tokenizer.decode(prompt), "reference": answerer.text_after(prompt, reference)}
         for prompt, reference in questions
