@@ -252,7 +252,7 @@ def with_packing(data: DataConfig, model: AnyModelConfig) -> DataConfig:
     """Return ``data`` with the packing that suits the model, so that all nodes use the same one."""
     if problem := packing_problem(data, model):
         raise ManifestError(problem)
-    if data.packing or not data.is_sharded:
+    if data.packing or not data.is_sharded or isinstance(model, ModuleConfig):
         return data
     return data.model_copy(update={"packing": "best-fit" if can_isolate(model) else "single"})
 

@@ -17,6 +17,7 @@ from atoll.node.organiser.drafts.run_settings import WITH_ROBUST
 from atoll.node.organiser.drafts.settings import NEW_RUN
 from atoll.protocol.base.errors import ConfigError, ManifestError, NonFinite, UsageError
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.versions import PROTOCOL
 from tests.support.api_models import Net, floats
 
 from .specs import spec
@@ -30,7 +31,7 @@ def create(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("options", "quorum", "is_guarded"),
+    ("options", "quorum", "is_robust"),
     [
         ({}, 2, False),
         ({"peers": 8}, 3, True),
@@ -38,13 +39,11 @@ def create(tmp_path):
         ({"peers": 100}, 9, True),
         ({"peers": 8, "quorum": 3}, 3, True),
         ({"settings": {"round": {"robust": True}}}, 2, True),
-        ({"settings": {"access": {"steerable": False}}}, 2, False),
-        ({"peers": 8, "settings": {"access": {"steerable": False}}}, 5, False),
     ],
 )
-def test_the_quorum_follows_the_expected_peers(create, options, quorum, is_guarded):
+def test_the_quorum_follows_the_expected_peers(create, options, quorum, is_robust):
     rules = create(nn.Linear(2, 2), **options).round
-    assert (rules.quorum, rules.is_guarded) == (quorum, is_guarded)
+    assert (rules.quorum, rules.robust) == (quorum, is_robust)
 
 
 @pytest.mark.parametrize("options", [{}, {"batch_size": 16}, {"peers": 5}], ids=str)
@@ -59,7 +58,7 @@ def test_every_run_has_the_features_of_a_new_run(create, options):
 def test_a_run_with_peers_and_a_batch_size_has_a_hosted_runs_rules(create):
     manifest = create(nn.Linear(2, 2), peers=5, batch_size=16, fragments=2)
     rules = manifest.round
-    assert (manifest.protocol, manifest.budget.by, rules.every) == (10, "tokens", 5 * 16 * 50)
+    assert (manifest.protocol, manifest.budget.by, rules.every) == (PROTOCOL, "tokens", 5 * 16 * 50)
     assert manifest.trains_through
     assert (rules.reclaim, rules.helpers, rules.robust, manifest.outer.group_scaling) == (True,) * 4
 
@@ -133,9 +132,7 @@ def test_only_trained_parameters_and_finite_buffers_are_averaged(create):
     assert list(inventory.buffers) == ["body.1.running_mean", "body.1.running_var"]
     assert set(inventory.frozen) == {"mask", "fixed.weight", "fixed.bias", "body.1.num_batches_tracked"}
     assert inventory.aliases == {"head.weight": "embed.weight"}
-    assert (manifest.protocol, manifest.state.buffers) == (7, 64)
-    with pytest.raises(ManifestError, match="needs protocol = 2"):
-        manifest.replace(protocol=1)
+    assert (manifest.protocol, manifest.state.buffers) == (PROTOCOL, 64)
     assert "buffers" not in manifest.replace(state={"buffers": 0}).canonical().decode()
 
 
@@ -235,7 +232,17 @@ def test_mistakes_are_named(create, tmp_path):
 
 @pytest.mark.parametrize(
     ("settings", "pace"),
-    [({}, "majority"), ({"round": {"pace": "slowest"}}, "slowest"), ({"access": {"steerable": False}}, "slowest")],
+    [({}, "majority"), ({"round": {"pace": "slowest"}}, "slowest")],
 )
-def test_rounds_follow_the_majority_unless_the_run_is_open_to_older_nodes(create, settings, pace):
+def test_rounds_follow_the_majority_by_default(create, settings, pace):
     assert create(Net(), settings=settings).round.pace == pace
+
+
+@pytest.mark.parametrize("settings", [{"access": {"steerable": False}}, {"data": {"reader": 2}}, {"protocol": 7}])
+def test_a_removed_setting_is_refused(create, settings):
+    with pytest.raises(UsageError, match=r"no longer exists.*leave it out"):
+        create(nn.Linear(2, 2), settings=settings)
+
+
+def test_a_loop_of_ones_own_has_no_packing(create):
+    assert "packing" not in create(nn.Linear(2, 2)).data

@@ -29,6 +29,7 @@ from atoll.protocol.base.errors import DataError, NetworkError, StateError, Usag
 from atoll.protocol.base.event_log import missing
 from atoll.protocol.base.state_folder import StateFolder
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.versions import PROTOCOL
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer
 
@@ -258,7 +259,7 @@ def test_bootstrap_refuses_bad_manifests(tmp_path: Path, capsys: pytest.CaptureF
     assert code == 3
     assert "inner_steps" in message
 
-    path.write_text(text.replace("protocol = 1", "protocol = 99"))
+    path.write_text(text.replace(f"protocol = {PROTOCOL}", "protocol = 99"))
     code, message = failure(capsys, "bootstrap", "--manifest", str(path))
     assert code == 8
     assert "99" in message

@@ -9,7 +9,6 @@ import pytest
 
 from atoll.__main__ import run
 from atoll.node.models import export as checkpoints
-from atoll.node.models.faults import model_faults
 from atoll.node.organiser.drafts.model_continued import continued_settings
 from atoll.protocol.rules.manifest import Manifest
 from tests.support import tiny_models
@@ -54,7 +53,6 @@ def test_a_continued_run_keeps_the_chat_template(sign, tmp_path):
     provenance = checkpoints.Provenance(data={"chat_template": "{{ messages }}"}, inner=dict(manifest.inner))
     checkpoints.save(tmp_path / "old", initial(manifest), metadata, provenance=provenance)
     assert continued_settings({"model.init_from": "old"}, None)["data.chat_template"] == "{{ messages }}"
-    assert "data.chat_template" not in continued_settings({"model.init_from": "old", "protocol": 3}, None)
 
 
 def test_a_checkpoint_of_an_earlier_release_takes_the_settings_from_its_manifest_or_warns(sign, tmp_path, capsys):
@@ -84,10 +82,6 @@ def test_dtype_and_chat_are_checked(sign, tmp_path, capsys):
     assert "template" in capsys.readouterr().err
 
 
-def test_a_new_run_balances_its_experts_and_an_older_one_is_warned(sign, llama, tmp_path):
+def test_a_new_run_balances_its_experts(sign, tmp_path):
     experts = tiny_models.write_model(tmp_path / "experts", "qwen3_moe")
-    new, old = sign("--model", experts), sign("--model", experts, "--protocol", "3", name="old")
-    assert (new.protocol, new.model["router_aux_loss_coef"], model_faults(new)) == (12, 0.001, [])
-    assert "router_aux_loss_coef" not in old.model
-    assert "without its balancing loss" in model_faults(old)[0]
-    assert model_faults(sign("--model", llama, "--protocol", "3", name="dense")) == []
+    assert sign("--model", experts).model["router_aux_loss_coef"] == 0.001

@@ -254,9 +254,9 @@ def test_an_edited_draft_is_what_new_would_have_made(
         text = text.replace(old, new)
     for comment in ("", "# mine\n"):
         Path("reef.toml").write_text(text + comment)
-        guards = {"nodes": 2, "robust": True, "allowance": 1, "minority": True, "strict": True}
-        unsigned = new_manifest("reef", **options, access={"steerable": True, "admit": "ticket"}, round=guards)
-        rules = {"check": True, "pace": "majority", "helpers": True}
+        guards = {"nodes": 2, "robust": True, "allowance": 1, "minority": True}
+        unsigned = new_manifest("reef", **options, access={"admit": "ticket"}, round=guards)
+        rules = {"pace": "majority", "helpers": True}
         unsigned = unsigned.replace(round=rules, outer={"group_scaling": True}, audit={"remove": True})
         assert read_draft("reef.toml") == unsigned
         assert run(["manifest", "sign", "reef.toml", "--key", "owner.key"]) == 0
@@ -387,7 +387,7 @@ def test_signing_a_short_manifest_keeps_its_text(hand: Path, capsys: pytest.Capt
     hand.chmod(0o640)
     assert run(["manifest", "sign", str(hand), "--key", str(key)]) == 0
     out = capsys.readouterr().out
-    for part in ("protocol", "state.theta0", "data.files", "round.max_lease", "outer.lr"):
+    for part in ("state.theta0", "data.files", "round.max_lease", "outer.lr"):
         assert part in out
     text = hand.read_text()
     for kept in ("# my run\n", 'name = "hand" # the name\n', "width = 32   # narrow\n", "# end of model\n"):

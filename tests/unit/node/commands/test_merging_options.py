@@ -8,6 +8,7 @@ from atoll.node.compare.rows import Row
 from atoll.node.compare.scenario import Scenario
 from atoll.node.compare.simulate import simulate
 from atoll.node.organiser.drafts.manifest_draft import new_manifest, read_draft
+from atoll.protocol.rules.versions import PROTOCOL
 
 SMALL = {"width": 16, "layers": 1, "heads": 2, "kv_heads": 2, "ffn": 24, "context": 16}
 
@@ -30,33 +31,16 @@ def new(text, options):
 @pytest.mark.parametrize(
     ("options", "wanted"),
     [
-        ("", (10, True, True)),
-        ("--no-robust", (10, False, True)),
-        ("--no-group-scaling --codec lowrank --protocol 3", (3, True, False)),
-        (
-            "--no-robust --no-group-scaling --set access.steerable=false --set round.pace=slowest "
-            "--set round.helpers=false --set round.nodes=0 --set data.sampling=1 --admit open",
-            (1, False, False),
-        ),
-        ("--protocol 1 --admit open", (1, False, False)),
-        ("--protocol 2 --admit open", (1, False, False)),
+        ("", (True, True)),
+        ("--no-robust", (False, True)),
+        ("--no-group-scaling --codec lowrank", (True, False)),
+        ("--no-robust --no-group-scaling", (False, False)),
     ],
 )
 def test_a_new_manifest_uses_both_unless_told_otherwise(text, options, wanted):
     code, path = new(text, options)
     manifest = read_draft(path, digest=False)
-    assert (code, manifest.protocol, manifest.round.robust, manifest.outer.group_scaling) == (0, *wanted)
-    assert manifest.protocol > 1 or "robust =" not in path.read_text()
-
-
-@pytest.mark.parametrize(
-    ("options", "words"),
-    [("--protocol 1 --admit open --robust", "--robust needs protocol 3"), ("--protocol 99", "speaks versions 1 to")],
-)
-def test_a_protocol_that_does_not_fit_is_refused(text, capsys, options, words):
-    code, path = new(text, options)
-    assert (code, path.exists()) == (2, False)
-    assert words in capsys.readouterr().err
+    assert (code, manifest.protocol, manifest.round.robust, manifest.outer.group_scaling) == (0, PROTOCOL, *wanted)
 
 
 @pytest.mark.slow

@@ -20,14 +20,12 @@ from .signed_runs import (
 
 
 @pytest.mark.slow
-def test_only_a_manifest_with_a_newer_feature_needs_protocol_2(sign, llama, tmp_path):  # noqa: F811
-    plain = sign("--context", "32", "--protocol", "1", "--admit", "open", name="plain")
-    assert (plain.protocol, plain.inner["optimizer"], plain.model["context"]) == (1, "muon", 32)
+def test_a_built_in_model_pins_files_only_for_a_tokenizer(sign, llama, tmp_path):  # noqa: F811
+    plain = sign("--context", "32", "--admit", "open", name="plain")
+    assert (plain.inner["optimizer"], plain.model["context"]) == ("muon", 32)
     assert {path.name for path in (tmp_path / "plain.files").iterdir()} == {plain.data["files"], "locations.jsonl"}
-    with_tokenizer = sign("--tokenizer", llama, "--protocol", "2", "--admit", "open")
-    limited = ["--tokenizer", str(llama), "--protocol", "1", "--admit", "open"]
-    assert run(["manifest", "new", "-o", "old.toml", *limited]) == 2
-    assert (with_tokenizer.protocol, with_tokenizer.inner["optimizer"]) == (2, "muon")
+    with_tokenizer = sign("--tokenizer", llama, "--admit", "open")
+    assert with_tokenizer.inner["optimizer"] == "muon"
     assert with_tokenizer.model["vocab"] > 256
 
 
@@ -69,9 +67,9 @@ def test_a_run_continues_from_a_checkpoint(sign, llama, kind, tmp_path, capsys):
     options = {"built-in": (), "full": ("--model", llama), "lora": ("--model", llama, "--lora", "2")}[kind]
     first = sign(*options)
     params = finish(first, tmp_path / "checkpoint")
-    second = sign("--init-from", "checkpoint", "--protocol", "2", "--admit", "open", name="second")
+    second = sign("--init-from", "checkpoint", "--admit", "open", name="second")
     assert np.array_equal(initial(second), params)
-    assert (second.protocol, second.inner["optimizer"]) == (2, first.inner["optimizer"])
+    assert second.inner["optimizer"] == first.inner["optimizer"]
     assert second.model["seed"] != first.model["seed"]
     assert (tmp_path / "second.files" / second.model["initial_hash"]).exists()
     capsys.readouterr()
@@ -100,9 +98,8 @@ def test_lora_adapts_a_trained_built_in_model(sign, tmp_path):  # noqa: F811
 
 
 def test_a_token_budget_does_not_depend_on_the_number_of_nodes(sign):  # noqa: F811
-    manifest = sign("--tokens", "1M", "--peers", "4", "--batch", "4", "-H", "50", "--protocol", "1", "--admit", "open")
+    manifest = sign("--tokens", "1M", "--peers", "4", "--batch", "4", "-H", "50", "--admit", "open")
     assert (manifest.round.by, manifest.budget.rounds, manifest.round.every) == ("tokens", 10, 100_000)
-    assert manifest.protocol == 1
 
 
 @pytest.mark.slow_after(1)

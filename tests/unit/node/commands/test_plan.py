@@ -13,7 +13,7 @@ from atoll.node.organiser.drafts.manifest_draft import read_draft
 from tests.support import tiny_models
 
 HOME = "--preset 150m --nodes 12 --gpu rtx3090 --up 20Mbit --down 100Mbit --tokens 3B --open-ports"
-PLAIN = "--batch 32 --inner-steps 100 --fragments 1 --overlap 0 --codec float32 --set round.check=false"
+PLAIN = "--batch 32 --inner-steps 100 --fragments 1 --overlap 0 --codec float32 --set round.robust=false"
 
 
 @pytest.fixture
@@ -183,8 +183,7 @@ def test_a_slow_minority_delays_nobody_and_is_told_what_would_suffice(plan, tmp_
     assert slow["share"] == pytest.approx(4e6 / found["sufficient_up"], abs=0.01)
     assert found["goodput"] == pytest.approx(found["utilisation"] * (3 + slow["share"]) / 4, abs=1e-3)
     assert planned(f'up = "{found["sufficient_up"]}bit"\ndown = "80Mbit"')["machines"][1]["share"] == 1
-    for waiting in ("--set round.pace=slowest", "--set protocol=3"):
-        assert planned('up = "4Mbit"\ndown = "80Mbit"', waiting)["utilisation"] < 0.15
+    assert planned('up = "4Mbit"\ndown = "80Mbit"', "--set round.pace=slowest")["utilisation"] < 0.15
     found = planned('up = "4Mbit"')
     assert (found["machines"][1]["behind"], found["machines"][1]["share"]) == (True, 0)
     assert found["sufficient_down"] > 4e6
@@ -250,11 +249,11 @@ def test_without_a_divided_batch_a_fast_node_counts_only_within_the_allowance(pl
         ("", 2),
         ("--nodes 1", 1),
         ("--nodes 12", 4),
-        ("--nodes 12 --set protocol=4", 7),
+        ("--nodes 12 --set round.nodes=0", 7),
         ("--nodes 12 --mtbf 1h --downtime 1h", 4),
         ("--nodes 6 --gpus 4 --stages 3", 3),
         ("--nodes 12 --set round.quorum=3", 3),
-        ("--nodes 12 --set protocol=3", 2),
+        ("--nodes 12 --set round.robust=false", 2),
     ],
 )
 def test_the_planned_quorum_is_a_third_of_the_copies(plan, small_corpus, line, quorum):
@@ -400,14 +399,13 @@ def test_the_default_batch_is_large_enough_for_muon(new, preset):
     assert manifest.inner["batch"] * manifest.model["context"] >= 32 * PRESETS[preset]["width"]
 
 
-def test_the_wsd_schedule_is_flat_until_its_last_fifth_and_needs_a_newer_protocol(new):
+def test_the_wsd_schedule_is_flat_until_its_last_fifth(new):
     from atoll.node.training.schedule import rate
 
-    manifest = new("--preset 10m --decay wsd --protocol 3 --no-robust --no-group-scaling")
+    manifest = new("--preset 10m --decay wsd --no-robust --no-group-scaling")
     config = InnerConfig.from_table(manifest.inner)
     assert [rate(config, at) for at in (0.2, 0.8, 0.9, 1.0)] == pytest.approx([1, 1, 0.5, 0])
     assert rate(config, config.warmup / 2) == pytest.approx(0.5)
-    assert manifest.protocol == 3
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ from atoll.__main__ import run
         ("--admit ticket --nodes 64", ["--quorum 17"]),
         ("--no-robust", []),
         ("--admit ticket --peers 4 --set round.allowance=4", []),
-        ("--admit ticket --peers 4 --set round.allowance=4 --protocol 9", ["without round.strict"]),
+        ("--admit ticket --peers 4 --set round.allowance=4 --set round.nodes=0", ["without round.nodes"]),
     ],
 )
 def test_new_and_sign_name_the_gaps_in_the_protection(options, gaps, tmp_path, monkeypatch, capsys):
@@ -26,11 +26,10 @@ def test_new_and_sign_name_the_gaps_in_the_protection(options, gaps, tmp_path, m
         assert all(gap in line for gap, line in zip(gaps, lines, strict=True))
 
 
-@pytest.mark.parametrize("setting", ["round.check=true", "round.allowance=2"])
-def test_a_protection_without_robust_merging_gets_a_warning(setting, tmp_path, monkeypatch, capsys):
+def test_a_protection_without_robust_merging_gets_a_warning(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    assert run(["manifest", "new", "--data", "private", "--no-robust", "--set", setting]) == 0
-    assert f"{setting.partition('=')[0]} has no effect without round.robust" in capsys.readouterr().err
+    assert run(["manifest", "new", "--data", "private", "--no-robust", "--set", "round.allowance=2"]) == 0
+    assert "round.allowance has no effect without round.robust" in capsys.readouterr().err
 
 
 def test_a_speed_with_radial_merging_gets_a_warning(tmp_path, monkeypatch, capsys):
@@ -61,4 +60,3 @@ def test_earned_seats_are_accepted_only_where_audits_are_possible(tmp_path, monk
 
     assert "error" not in said("--data text --admit earned")
     assert "a run with private data cannot be audited" in said("--data private --admit earned")
-    assert "--admit earned needs protocol 10" in said("--data text --admit earned --protocol 9")

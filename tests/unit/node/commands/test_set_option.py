@@ -17,6 +17,7 @@ from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.toml_writer import toml_value
 from atoll.protocol.rules.tables.audit_section import AuditSection
 from atoll.protocol.rules.tables.tuning_section import TuningSection
+from atoll.protocol.rules.versions import RETIRED
 
 PEER = "12D3KooWEf4pGWFL3233RVpMdZF32GuJjH7D7JWxJkCqX7qxVgxq"
 NEW = "manifest new --force"
@@ -132,8 +133,8 @@ def test_a_bad_setting_is_explained(line, message):
         ("--preset 10m --batch 3 -H 20 --tokens 9M", "model.preset=10m inner.batch=3 round.inner_steps=20 --tokens 9M"),
         ("--codec sparse --rounds 9 --name x --seed 4", "codec.name=sparse budget.rounds=9 name=x model.seed=4"),
         (
-            "--optimizer adamw --lr 1e-3 --protocol 1 --admit open",
-            "inner.optimizer=adamw inner.adamw_lr=1e-3 protocol=1 access.admit=open",
+            "--optimizer adamw --lr 1e-3 --admit open",
+            "inner.optimizer=adamw inner.adamw_lr=1e-3 access.admit=open",
         ),
         ("--optimizer adamw --lr 1e-3", "inner.optimizer=adamw --lr 1e-3"),
         ("--no-robust --no-group-scaling --decay wsd", "round.robust=no outer.group_scaling=no inner.decay=wsd"),
@@ -150,14 +151,6 @@ def test_a_setting_writes_the_same_draft_as_its_flag(flags, settings):
     assert Path("run.toml").read_text() == wanted
 
 
-def test_the_released_enums_still_work_as_arguments():
-    from atoll.node.commands.manifest_new import Codec, Weights, new
-
-    assert new(data=["text"], codec=Codec.int4, weights=Weights.tokens2_steps) == 0
-    manifest = read_draft("run.toml", digest=False)
-    assert (manifest.codec.name, manifest.round.weights) == ("int4", "tokens2/steps")
-
-
 @pytest.mark.slow_after(3)
 @pytest.mark.parametrize(
     "line",
@@ -168,7 +161,7 @@ def test_the_released_enums_still_work_as_arguments():
         "model.cuts=1 stages.in_flight=2",
         f"access.admit=list access.peers=[{PEER}] round.quorum=1",
         "--data text data.val_tokens=500",
-        "protocol=2 access.admit=open",
+        "access.admit=open",
     ],
 )
 def test_signing_keeps_what_was_set(line):
@@ -189,7 +182,7 @@ def test_signing_keeps_what_was_set(line):
         (f"{NEW} --tokens 1M budget.rounds=5", 2, "both set the length"),
         (f"{NEW} --tokens 1M round.grace=0.1", 2, "round.grace = 0.1 has no effect"),
         (f"{NEW} --stages 2 model.tied=true", 2, "model.tied = true has no effect"),
-        (f"{NEW} --protocol 1 --admit open inner.decay=wsd", 2, 'inner.decay = "wsd" needs protocol 3'),
+        (f"{NEW} round.allowance=0", 2, "round.robust needs round.allowance"),
         (f"{NEW} data.source=hub", 2, "whose source is text"),
         (f"{NEW} round.mix=0.3", 3, "round.mix = 0.3"),
         (f"{PLAN} --preset 10m budget.rounds=5", 2, "--tokens"),
@@ -224,9 +217,14 @@ def test_an_unused_setting_gets_a_warning(line, message, capsys):
     assert message in error if message else not error
 
 
-def test_the_protocol_changes_a_plan_and_so_gets_no_warning(capsys):
-    assert run(words(f"{PLAN} --preset 10m protocol=5")) == 0
-    assert "no effect" not in capsys.readouterr().err
+@pytest.mark.parametrize("key", ["protocol", *RETIRED])
+def test_a_removed_setting_is_refused_and_never_suggested(key, capsys):
+    assert run(words(f"{NEW} {key}=1")) == 2
+    assert f"{key} no longer exists" in capsys.readouterr().err
+    for typed in (key[:-1], f"x.{key.rpartition('.')[2]}"):
+        with pytest.raises(UsageError) as error:
+            read_settings([f"{typed}=1"])
+        assert key not in str(error.value).removeprefix(repr(typed))
 
 
 @pytest.mark.slow
@@ -271,7 +269,7 @@ def test_a_swarm_with_a_budget_takes_the_setting_that_counts_its_tokens(swarm):
     assert manifest.trains_through
 
 
-@pytest.mark.parametrize(("line", "quorum"), [("--nodes 1", 1), ("--nodes 1 protocol=1", 1), ("--nodes 9", 3)])
+@pytest.mark.parametrize(("line", "quorum"), [("--nodes 1", 1), ("--nodes 9", 3)])
 def test_the_nodes_of_a_swarm_reach_its_quorum(swarm, line, quorum, capsys):
     _, manifest = swarm(line)
     assert manifest.round.quorum == quorum

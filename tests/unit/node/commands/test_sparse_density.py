@@ -22,7 +22,6 @@ def new(tmp_path, *words):
         ([], 256, 1.0),
         (["--tokens", "4M", "--peers", "4"], 256, 1.0),
         (["--tokens", "4M", "--peers", "16"], 256, 2.0),
-        (["--tokens", "4M", "--peers", "16", "--protocol", "3"], 64, 1.0),
         (["--set", "codec.density=64"], 64, 1.0),
     ],
 )

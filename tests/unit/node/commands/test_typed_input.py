@@ -22,10 +22,11 @@ from atoll.node.swarm.options import SwarmOptions
 from atoll.node.swarm.template import template
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.versions import PROTOCOL
 from tests.reference import commands
 
 ADDRESS = f"atoll:{'0' * 64}@/ip4/127.0.0.1/tcp/9/p2p/12D3KooWEf4pGWFL3233RVpMdZF32GuJjH7D7JWxJkCqX7qxVgxq"
-ADAMW_LR = 'protocol = 1\nname = "run"\n[model]\npreset = "demo"\n[inner]\noptimizer = "adamw"\nlr = 3e-4\n'
+ADAMW_LR = 'name = "run"\n[model]\npreset = "demo"\n[inner]\noptimizer = "adamw"\nlr = 3e-4\n'
 SIGN = ["manifest", "sign", "run.toml", "--key", "owner.key"]
 
 
@@ -162,7 +163,7 @@ def test_generated_defaults_get_no_warning(capsys):
     ("words", "option"),
     [
         ("manifest new --data private --tokens 1M --by steps", "--by steps"),
-        ("manifest new --data private --tokens 1M --peers 2 --by tokens --every 9k --protocol 4", "--peers"),
+        ("manifest new --data private --tokens 1M --peers 2 --by tokens --every 9k --set round.nodes=0", "--peers"),
         ("manifest new --data private --tokens 1M --peers 99 --max-group 16", "--peers"),
         ("manifest new --data private --context 0", "--context 0"),
         ("status --state missing --every 3", "--every"),
@@ -203,7 +204,7 @@ def test_showing_a_draft_downloads_nothing(codec, monkeypatch, capsys):
     Path("run.toml").write_text(text + 'data = {source = "hub", path = "hf://a/b"}\n')
     assert run(["manifest", "show", "run.toml", "--json"]) == 0
     shown = json.loads(capsys.readouterr().out)
-    assert (shown["protocol"], shown["state"]["parameters"], shown["round"]["quorum"]) == (3, "auto", 2)
+    assert (shown["protocol"], shown["state"]["parameters"], shown["round"]["quorum"]) == (PROTOCOL, "auto", 2)
     Path("run.toml").write_text(text + "round.quorum = 0\n")
     assert run(["manifest", "show", "run.toml"]) == 3
 

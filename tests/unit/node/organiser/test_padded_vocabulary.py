@@ -27,9 +27,7 @@ def files(tmp_path, monkeypatch):
     Path("text.txt").write_text(sentences(2000))
 
 
-@pytest.mark.parametrize(
-    ("options", "rows"), [([], 320), (["--set", "protocol=9"], TOKENS), (["--set", "model.vocab=300"], 300)]
-)
+@pytest.mark.parametrize(("options", "rows"), [([], 320), (["--set", "model.vocab=300"], 300)])
 def test_a_draft_and_a_plan_round_up_the_rows_of_a_new_run(capsys, options, rows):
     assert run(["manifest", "new", *OPTIONS, *options, "-o", "run.toml"]) == 0
     tables = tomllib.loads(Path("run.toml").read_text())

@@ -13,7 +13,7 @@ from atoll.node.data.formats.documents import Reader, find_columns
 from atoll.node.data.formats.streams import Source
 from atoll.node.data.tokens.packing import NO_LOSS, Encoder
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.data_config import NEWEST_READER, DataConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.export import save
 from atoll.node.organiser.prompts import check_prompt_file, read_prompt_file
 from atoll.node.runtime.model_jobs.answering import Answering
@@ -44,7 +44,7 @@ CONVERSATIONS = [({"system": "Be brief.", "tools": [{"name": "year"}], "messages
 def read(path, row, columns=None):
     path.write_text(json.dumps(row))
     check_prompt_file(str(path))
-    data = {"source": "files", "examples": True, "reader": 4, "columns": columns}
+    data = {"source": "files", "columns": columns}
     return read_prompt_file(str(path), manifest=SimpleNamespace(data=data))[0]
 
 
@@ -66,7 +66,7 @@ def test_no_column_vanishes_silently(tmp_path, capsys):
 @pytest.mark.parametrize("template", [TEMPLATE, None], ids=["template", "plain"])
 def test_the_observer_continues_the_tokens_of_training(tmp_path, template):
     model = pinned(write_model(tmp_path / "model"))
-    data = DataConfig(source="files", path="rows", examples=True, reader=NEWEST_READER, chat_template=template)
+    data = DataConfig(source="files", path="rows", chat_template=template)
     answerer = Answerer(model, data)
     answerer.follow = answerer.tokenizer.decode
     encoder = Encoder(answerer.tokenizer, data)

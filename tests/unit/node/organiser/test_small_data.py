@@ -87,7 +87,7 @@ def test_any_other_share_is_refused(text):
 @pytest.mark.parametrize("command", ["manifest new", "plan"])
 def test_a_chat_model_rehearses_for_ten_epochs(make, command):
     tables, said = make(f"{command} {LORA}")
-    assert (tables["data"]["rehearsal"], tables["protocol"]) == (0.1, 12)
+    assert tables["data"]["rehearsal"] == 0.1
     assert said.count("rehearsal: 10%") == 1
     assert "memorises" not in said
     manifest = read_draft("run.toml", digest=False)
@@ -152,7 +152,6 @@ def test_a_high_cost_is_stated_as_a_factor(make):
     ("options", "advice"),
     [
         (f"{LORA} --rehearse 0", None),
-        (f"{LORA} --protocol 8", "may forget other topics; it needs protocol 9"),
         ("--model base --lora 2 --data chats", None),
         ("--model chat --data chats", "--lora avoids"),
         (f"{LORA} --stages 2", "--lora without stages"),
@@ -168,7 +167,7 @@ def test_other_runs_have_none(make, options, advice):
 @pytest.mark.parametrize("command", ["manifest new", "plan"])
 @pytest.mark.parametrize(
     ("options", "reason"),
-    [("--model chat --data missing", "needs --lora"), (f"{LORA} --set protocol=8", "needs protocol 9")],
+    [("--model chat --data missing", "needs --lora")],
 )
 def test_a_share_that_cannot_work_is_refused(make, command, options, reason):
     _, said = make(f"{command} {options} --rehearse 0.1", code=2)

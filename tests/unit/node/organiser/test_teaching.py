@@ -100,13 +100,11 @@ def test_a_shared_system_prompt_reaches_the_export_and_the_chat(said, tmp_path, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "options", ["partly.jsonl", "prompted.jsonl --set data.system_prompt=", "prompted.jsonl --protocol 9"]
-)
+@pytest.mark.parametrize("options", ["partly.jsonl", "prompted.jsonl --set data.system_prompt="])
 def test_no_system_prompt_is_recorded_unless_all_rows_share_it_and_the_run_allows_it(said, options):
     manifest, text = signed(said, f"{CHAT} --data {options}")
     assert not manifest.data.get("system_prompt")
-    assert ("give it when you chat" in text) == ("--protocol" in options)
+    assert "give it when you chat" not in text
 
 
 @pytest.mark.slow

@@ -33,7 +33,7 @@ def listed(monkeypatch):
         info = SimpleNamespace(sha="a" * 40, card_data=None, gated=False)
         monkeypatch.setattr(huggingface_hub.HfApi, "dataset_info", lambda *_, **__: info)
         monkeypatch.setattr(huggingface_hub.HfApi, "list_repo_tree", lambda *_, **__: entries)
-        data = DataConfig.from_table({"source": "hub", "path": corpus.CORPUS, "sampling": 2} | fields)
+        data = DataConfig.from_table({"source": "hub", "path": corpus.CORPUS} | fields)
         return data, survey_hub(data, SUBWORDS).index
 
     return listing

@@ -94,16 +94,10 @@ def test_a_small_run_gives_up_nothing():
     assert (small.found.settings.codec, small.helper_share) == ("int8", 1)
 
 
-def test_an_older_protocol_gets_only_its_own_codecs_and_still_keeps_the_budget():
-    old = plan(settings=("protocol=8",), data=("private",))
-    assert make_draft(old.draft_options()).manifest.protocol == 8
-    assert old.traffic.month.volunteer <= 600 * GB
-
-
 def test_sparse_saves_no_traffic_where_int2_has_less_loss_and_fewer_bytes():
-    assert is_sparse_useful(256, 2, 9)
-    assert not is_sparse_useful(256, 30, 9)
-    assert not is_sparse_useful(64, 100, 9)
+    assert is_sparse_useful(256, 2)
+    assert not is_sparse_useful(256, 30)
+    assert not is_sparse_useful(64, 100)
 
 
 @pytest.mark.slow
@@ -149,16 +143,15 @@ def test_sparse_replaces_int2_only_within_the_budget_of_a_home():
     assert 500 * GB < tuning.traffic.month(tuning.best).volunteer <= 600 * GB
 
 
-@pytest.mark.parametrize(("protocol", "codecs"), [(9, {"int4", "int2"}), (8, {"int4", "sparse"})])
 @pytest.mark.parametrize(
     "budget", [TrafficBudget(200 * GB), TrafficBudget(math.inf, 1200 * GB)], ids=["node", "server"]
 )
-def test_a_run_over_its_budget_is_brought_back_with_a_codec_that_its_nodes_have(budget, protocol, codecs):
-    tuning = tune(live(*LAVISH, f"protocol={protocol}"), traffic_budget=budget)
+def test_a_run_over_its_budget_is_brought_back_with_a_coarser_codec(budget):
+    tuning = tune(live(*LAVISH), traffic_budget=budget)
     month = tuning.traffic.month(tuning.best)
     assert month.volunteer <= budget.volunteer
     assert month.server <= budget.server
-    assert tuning.best.choice.codec in codecs
+    assert tuning.best.choice.codec in {"int4", "int2"}
     assert "traffic budget" in report.reason(tuning)
     assert report.to_json(tuning)["advice"]["traffic_excess"]
 
@@ -195,8 +188,6 @@ def test_the_helper_follows_the_measured_connections(survey, share):
     assert tune(live(**survey), traffic_budget=TrafficBudget(600 * GB)).traffic.helper_share() == share
 
 
-def test_only_a_run_of_protocol_9_is_offered_int2():
-    for protocol in (8, 9):
-        manifest = live(*LAVISH, f"protocol={protocol}").manifest
-        offered = {choice.codec for choice in choices(manifest, [Choice.of(manifest).seats], 10_000)}
-        assert ("int2" in offered) == (protocol == 9)
+def test_a_live_run_is_offered_int2():
+    manifest = live(*LAVISH).manifest
+    assert "int2" in {choice.codec for choice in choices(manifest, [Choice.of(manifest).seats], 10_000)}

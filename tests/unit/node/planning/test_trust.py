@@ -53,7 +53,6 @@ def test_sparse_is_chosen_only_if_it_gains_more_than_it_costs():
     chosen, sparse = plan(**options).found, plan(**options, codec="sparse", settings=["codec.density=64"]).found
     assert chosen.settings.format != "sparse"
     assert learning_speed(chosen) > learning_speed(sparse)
-    assert plan(**options, tokens=10**12, settings=["protocol=8"]).found.settings.codec == "sparse"
     assert plan(**options, tokens=10**11).found.settings.format == "int2"
 
 

@@ -10,6 +10,7 @@ from atoll.monitoring.compute.use import compute_use
 from atoll.node.data.schedule import MANY_EPOCHS
 from atoll.node.hosting.adviser import advice_in
 from atoll.node.organiser.steering.changes import revise, with_same_budget
+from atoll.node.planning.formats import FINE
 from atoll.node.planning.live import report
 from atoll.node.planning.live.time_left import TimeLeft
 from atoll.node.planning.live.tuning import WORTH, WORTH_REVERSING, tune
@@ -24,6 +25,8 @@ AS_PLANNED = [Home()] * 8
 QUARTER = [Home(5, 25)] * 8
 SLOW_THIRD = [Home()] * 6 + [Home(1, 10)] * 3
 CROWD = [Home()] * 32
+BY_ROUNDS = "budget.by=rounds"
+UNDIVIDED = ["round.nodes=0", "round.helpers=false"]
 
 
 def applied(tuning):
@@ -39,9 +42,9 @@ def advice(tuning):
 
 
 @pytest.mark.slow_after(1)
-@pytest.mark.parametrize("protocol", [4, 5, 6])
-def test_a_run_that_goes_as_planned_is_left_alone(protocol):
-    tuning = tune(survey_of(planned(f"protocol={protocol}"), AS_PLANNED))
+@pytest.mark.parametrize("settings", [UNDIVIDED, [BY_ROUNDS], []], ids=str)
+def test_a_run_that_goes_as_planned_is_left_alone(settings):
+    tuning = tune(survey_of(planned(*settings), AS_PLANNED))
     assert (tuning.values, advice(tuning)) == ({}, "No setting is worth changing.")
     assert advice_in(json.dumps(report.to_json(tuning)).encode(), 0.0) is None
 
@@ -50,13 +53,12 @@ def test_a_run_that_goes_as_planned_is_left_alone(protocol):
 @pytest.mark.parametrize(
     ("settings", "homes", "server"),
     [
-        (["protocol=4"], QUARTER, 100),
-        (["protocol=5"], QUARTER, 100),
-        (["protocol=5"], AS_PLANNED, 10),
-        (["protocol=5"], CROWD, 400),
-        (["protocol=5", "round.overlap=0", "round.fragments=1"], QUARTER, 100),
-        (["protocol=4", "round.by=steps"], QUARTER, 100),
-        (["protocol=8"], SLOW_THIRD, 100),
+        (UNDIVIDED, QUARTER, 100),
+        ([BY_ROUNDS], QUARTER, 100),
+        ([BY_ROUNDS], AS_PLANNED, 10),
+        ([BY_ROUNDS], CROWD, 400),
+        ([BY_ROUNDS, "round.overlap=0", "round.fragments=1"], QUARTER, 100),
+        ([*UNDIVIDED, "round.by=steps"], QUARTER, 100),
         ([], SLOW_THIRD, 100),
         ([], CROWD, 400),
     ],
@@ -69,7 +71,6 @@ def test_one_change_mends_a_wrong_plan_as_predicted_and_none_follows(settings, h
     # A crowd is seated only as far as that lowers the loss.
     assert tuning.best.merged_share > (0.7 if homes is CROWD else 0.85)
     revised = applied(tuning)
-    assert revised.protocol == manifest.protocol
     # The run does not even know of its last change here, so it is not that which keeps it steady.
     after = tune(survey_of(revised, homes, server, trained=tuning.forecaster.tokens_done))
     assert after.values == {}
@@ -83,10 +84,11 @@ def test_one_change_mends_a_wrong_plan_as_predicted_and_none_follows(settings, h
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("slow", [Home(1, 10), Home(2, 10), Home(1, 50)], ids=str)
 @pytest.mark.usefixtures("cheap_sparse")
-def test_a_new_run_with_slow_uplinks_is_tuned_as_well_as_one_without_int2(slow):
+def test_a_new_run_with_slow_uplinks_is_tuned_as_well_as_one_without_int2(slow, monkeypatch):
     homes = [Home()] * 6 + [slow] * 3
-    old = tune(survey_of(planned("protocol=8"), homes))
     new = tune(survey_of(planned(), homes))
+    monkeypatch.setattr("atoll.node.planning.live.choices.DENSE", FINE)
+    old = tune(survey_of(planned(), homes))
     assert new.gain >= old.gain > WORTH
     assert new.best.merged_share >= old.best.merged_share
 
@@ -124,7 +126,7 @@ def test_links_that_only_very_long_rounds_would_mend_are_left_behind():
 
 
 def test_the_server_reads_the_advice_from_the_json():
-    tuning = tune(survey_of(planned("protocol=5"), QUARTER))
+    tuning = tune(survey_of(planned(BY_ROUNDS), QUARTER))
     found = advice_in(json.dumps(report.to_json(tuning)).encode(), 0.0)
     assert found.gain == pytest.approx(tuning.gain, abs=1e-3)
     assert f"{tuning.gain:.0%} faster if you changed the" in found.summary
@@ -152,7 +154,7 @@ def test_a_full_relay_is_named_with_a_rate_that_mends_it():
 
 
 def test_a_gain_that_costs_more_in_learning_is_refused_with_the_reason():
-    tuning = tune(survey_of(planned("protocol=5"), SLOW_THIRD))
+    tuning = tune(survey_of(planned(BY_ROUNDS), SLOW_THIRD))
     assert tuning.values == {}
     assert tuning.fullest.merged_share > 0.95
     assert "the links of 3 nodes are too slow" in advice(tuning)
@@ -160,7 +162,7 @@ def test_a_gain_that_costs_more_in_learning_is_refused_with_the_reason():
 
 
 def test_links_that_have_lost_no_work_are_not_blamed():
-    survey = survey_of(planned("protocol=5"), CROWD, done=planned("protocol=5").budget.rounds - 1)
+    survey = survey_of(planned(BY_ROUNDS), CROWD, done=planned(BY_ROUNDS).budget.rounds - 1)
     modest = [msgspec.structs.replace(one, upload=one.upload / 20) for one in survey.volunteers[:3]]
     tuning = tune(replace(survey, volunteers=[*modest, *survey.volunteers[3:]]))
     assert tuning.current.prediction.round.portions
@@ -169,12 +171,12 @@ def test_links_that_have_lost_no_work_are_not_blamed():
 
 
 def test_a_run_near_its_end_is_not_changed():
-    manifest = planned("protocol=5")
+    manifest = planned(BY_ROUNDS)
     assert tune(survey_of(manifest, QUARTER, done=manifest.budget.rounds - 4)).values == {}
 
 
 def test_a_recent_change_is_undone_only_for_a_large_gain():
-    first = planned("protocol=5")
+    first = planned(BY_ROUNDS)
     longer = with_same_budget(first, revise(first, {"round.inner_steps": 2 * first.round.inner_steps}), 0)
     survey = survey_of(longer, AS_PLANNED)
     assert WORTH < tune(survey).gain < WORTH_REVERSING
@@ -197,7 +199,7 @@ def test_a_recent_change_is_undone_only_for_a_large_gain():
     ],
 )
 def test_one_lying_node_cannot_steer_the_advice(homes, claims):
-    survey = survey_of(planned("protocol=5"), homes)
+    survey = survey_of(planned(BY_ROUNDS), homes)
     volunteers = [msgspec.structs.replace(survey.volunteers[0], **claims), *survey.volunteers[1:]]
     lied = replace(survey, volunteers=volunteers, use=compute_use(survey.testimony.window, volunteers))
     honest, found = tune(survey), tune(lied)
@@ -221,7 +223,7 @@ def test_seats_for_identities_that_cost_nothing_come_with_a_warning(admit, count
 
 
 def test_rates_that_are_stated_too_low_are_corrected_by_the_time_of_the_averaging():
-    survey = survey_of(planned("protocol=5"), AS_PLANNED)
+    survey = survey_of(planned(BY_ROUNDS), AS_PLANNED)
     modest = [
         msgspec.structs.replace(one, upload=one.upload / 4, download=one.download / 4) for one in survey.volunteers
     ]
@@ -233,8 +235,8 @@ def test_rates_that_are_stated_too_low_are_corrected_by_the_time_of_the_averagin
 @pytest.mark.parametrize(
     "settings",
     [
-        ["protocol=4", "round.by=time", "round.every=30"],
-        ["protocol=4", "round.by=steps", "round.fragments=4", "round.inner_steps=40", "round.overlap=25"],
+        [*UNDIVIDED, "round.by=time", "round.every=30"],
+        [*UNDIVIDED, "round.by=steps", "round.fragments=4", "round.inner_steps=40", "round.overlap=25"],
         ["round.nodes=0", "round.max_group=8", "round.pace=slowest"],
         ["codec.name=sparse"],
     ],
@@ -251,9 +253,9 @@ def test_any_kind_of_run_gets_advice_that_it_can_take_whatever_its_nodes_claim(s
         assert applied(tuning).outer_steps > survey.testimony.window.commits[-1].outer_step
 
 
-@pytest.mark.parametrize("protocol", [5, 6])
-def test_a_change_keeps_the_tokens_of_a_budget_although_slow_links_lose_some(protocol):
-    manifest = planned(f"protocol={protocol}")
+@pytest.mark.parametrize("settings", [[BY_ROUNDS], []], ids=str)
+def test_a_change_keeps_the_tokens_of_a_budget_although_slow_links_lose_some(settings):
+    manifest = planned(*settings)
     tuning = tune(survey_of(manifest, SLOW_THIRD))
     left = (manifest.budget.rounds - 20) * manifest.round_tokens
     assert tuning.current.tokens_left == pytest.approx(left, rel=1e-3)
