@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 from atoll.protocol.base.errors import UsageError
-from atoll.protocol.base.units import BYTES, SECONDS, parse_duration, parse_rate, parse_size
-from atoll.protocol.base.units import format_count as count
-from atoll.protocol.base.units import format_duration as duration
-
-__all__ = ["BYTES", "RATES", "SECONDS", "count", "duration", "read_bytes", "read_rate", "read_seconds"]
+from atoll.protocol.base.units import parse_duration, parse_rate, parse_size
 
 RATES = (125.0, 1.25e12)
 """The lowest and highest link rates in bytes per second: 1 kbit/s and 10 Tbit/s."""

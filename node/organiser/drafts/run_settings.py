@@ -41,7 +41,6 @@ WITH_ROBUST = tuple(key for key, new in marked(Manifest, NewRuns) if new.needs_r
 MERGE_RULE = ("merge", "mix", "eager")
 """The fields of ``[round]`` that are valid only with an overlap."""
 _PATHS = ("data.path", "data.val_path")
-READING_KEYS = ()  # TEMPORARY
 _RESOLVED = {*MODEL_FLAGS.values(), *DATA_FLAGS.values()}
 """The keys that are interpreted instead of copied. For example, a path becomes absolute."""
 

@@ -16,7 +16,7 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, HFModelConfig, InnerConfig, read_model_table
 from atoll.node.models.huggingface.hf import derived_file
 from atoll.node.models.layer_files import file_of
-from atoll.node.models.staged import StagedSpec, beyond_protocol_3, check_family, parts_of
+from atoll.node.models.staged import StagedSpec, check_family, parts_of
 from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.rules.manifest import Manifest
@@ -57,7 +57,8 @@ def cut_model(table: Mapping[str, Any], count: int) -> dict[str, Any]:
         assert isinstance(config, HFModelConfig)
         check_family(config)
         has_weights = "stage_hashes" in table or {"init_from", "weights_hash"} <= table.keys()
-        is_by_layer = "layer_hashes" in table or not has_weights or beyond_protocol_3(config) is not None
+        has_frozen = bool(config.lora_rank or config.multimodal)
+        is_by_layer = "layer_hashes" in table or has_frozen or not has_weights
     if is_by_layer and not whole.get("from_scratch"):
         pin_without_weights(whole)
     else:
