@@ -38,11 +38,10 @@ def test_show_reports_files_documents_and_broken_rows(capsys):
 
 def test_a_signed_run_shares_only_its_pinned_files(corpus, tmp_path, capsys):
     put(tmp_path / "more", {"b.txt": "more text"})
-    assert run(["manifest", "new", "--data", "corpus", "--data", "more", "--protocol", "2", "--admit", "open"]) == 0
+    assert run(["manifest", "new", "--data", "corpus", "--data", "more", "--admit", "open"]) == 0
     assert "51 documents in 2 files" in capsys.readouterr().out
     assert run(["manifest", "sign", "run.toml", "--key", "key"]) == 0
     served = load_run(Path("run.toml"), tmp_path / "state")
-    assert served.manifest.protocol == 2
     shared = shared_data(served.manifest, served.files, [], print)
     assert sorted(piece.path.name for piece in shared) == ["b.txt", "train.jsonl", "val.txt"]
     moved = shutil.copytree(corpus, tmp_path / "moved")

@@ -44,11 +44,7 @@ def test_epochs_set_the_budget_and_are_stated_with_what_is_lost(capsys):
         assert "of 200 examples to the context of 48 tokens" in output
         assert "memorises" not in output
     manifest = written()
-    assert (manifest["protocol"], manifest["data"]["packing"], manifest["access"]["steerable"]) == (
-        12,
-        "best-fit",
-        True,
-    )
+    assert manifest["data"]["packing"] == "best-fit"
     assert manifest["data"]["fill"] < 0.9
 
 
@@ -80,7 +76,6 @@ def test_more_than_four_epochs_are_a_warning(capsys, data):
         (["swarm", "--epochs", "2", "--minutes", "1"], "both set the length"),
         (["manifest", "new", "--epochs", "nan"], "above 0"),
         (["manifest", "new", "--epochs", "2", "--data", "private"], "give --tokens"),
-        (["manifest", "new", *DATA, "--protocol", "3"], "--columns prompt=q,completion=a needs protocol 4"),
         (["manifest", "new", "--loss-on", "some"], "answers, all"),
         (["plan", "--preset", "demo", "--up", "1Gbit", "--epochs", "2"], "give --data"),
         (["data", "show", "rows", "--loss-on", "all"], "give --model"),
@@ -88,21 +83,6 @@ def test_more_than_four_epochs_are_a_warning(capsys, data):
 )
 def test_contradictions_are_refused(capsys, words, cause):
     assert cause in said(capsys, *words, code=2)
-
-
-@pytest.mark.parametrize(
-    "old",
-    [
-        "--protocol 3",
-        "--set data.examples=no --set access.steerable=no --set round.pace=slowest --no-robust --set round.helpers=no"
-        " --set round.nodes=0",
-    ],
-)
-def test_an_older_manifest_is_warned_about(capsys, old):
-    assert "wrong tokens" in said(capsys, "manifest", "new", "--data", "rows", "--text-field", "q,a", *old.split())
-    said(capsys, "manifest", "sign", "run.toml", "--key", "key")
-    assert "prompts are trained too" in said(capsys, "manifest", "check", "run.toml")
-    assert (written()["protocol"], "examples" in written()["data"]) == (3, False)
 
 
 @pytest.mark.slow

@@ -60,7 +60,7 @@ def test_the_share_of_unknown_tokens_is_reported_and_warned_of(tmp_path, capsys,
 def test_the_unknown_token_is_no_stop_token(tmp_path, ending, stops):
     tokenizer = PretrainedTokenizer(letters(tmp_path, is_by_word=True))
     template = "{% for m in messages %}{{ m.role }} {{ m.content }} " + ending + "{% endfor %}"
-    data = DataConfig(examples=True, chat_template=template)
+    data = DataConfig(chat_template=template)
     assert tokenizer.backend.convert_ids_to_tokens(stop_tokens(tokenizer, data)) == stops
 
 
@@ -98,5 +98,3 @@ def test_scripts_are_pinned_on_request_and_a_small_one_is_skipped_quietly(code, 
     assert run(["manifest", "new", "--data", "code", "--set", "data.scripts=true"]) == 0
     assert run(["manifest", "sign", "run.toml", "--key", "key"]) == 0
     assert "data: files, 11 files" in capsys.readouterr().out
-    assert run(["manifest", "new", "--force", "--data", "code", "--set", "data.scripts=true", "--protocol", "6"]) != 0
-    assert "scripts needs" in capsys.readouterr().err

@@ -77,7 +77,7 @@ def make_tokenizer(folder):
 
 
 def config(**fields):
-    return DataConfig(**{"source": "files", "examples": True} | fields)
+    return DataConfig(**{"source": "files"} | fields)
 
 
 def chunks_of(folder, rows, data, report=None, name="train.jsonl"):

@@ -13,8 +13,8 @@ from .chats import config
 FAQ = [["question", "answer"], ["When is high water?", "At six."], ["And low water?", "At noon."]]
 
 
-def survey(path, sampling=3, **fields):
-    return survey_of(config(reader=4, sampling=sampling, path=str(path), **fields), None)
+def survey(path, **fields):
+    return survey_of(config(path=str(path), **fields), None)
 
 
 def workbook(**sheets):

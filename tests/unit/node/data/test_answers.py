@@ -8,8 +8,7 @@ import pytest
 from atoll.node.data.formats.documents import Reader, check_features, find_columns
 from atoll.node.data.formats.report import Report
 from atoll.node.data.formats.streams import Source
-from atoll.node.data.pinning import old_faults
-from atoll.protocol.base.errors import DataError, ManifestError
+from atoll.protocol.base.errors import DataError
 
 from .chats import bot, config, encode, make_tokenizer, user
 from .inputs import jsonl, parquet
@@ -55,8 +54,8 @@ def write(path, rows):
     return Source(path.name, path)
 
 
-def read(source, reader=3, **fields):
-    data, report = config(reader=reader, **fields), Report()
+def read(source, **fields):
+    data, report = config(**fields), Report()
     chunks = Reader(data, report).read(source, find_columns(source, data))
     return [chunk.text or tuple(turn["content"] for turn in chunk.example.messages) for chunk in chunks], report
 
@@ -112,21 +111,11 @@ def test_an_answer_that_names_no_choice_is_counted(tmp_path):
 def test_the_card_of_a_hub_data_set_does_not_refuse_choices():
     features = [{"name": "question", "dtype": "string"}, {"name": "answer", "dtype": "int64"}]
     features.append({"name": "choices", "sequence": "string"})
-    check_features("quiz", features, config(reader=3))
-    with pytest.raises(DataError, match="choices"):
-        check_features("quiz", features, config(reader=2))
-
-
-def test_a_signed_run_keeps_its_tokens_and_is_warned(tmp_path):
-    source = write(tmp_path / "rows.jsonl", SHAPES["from 0"][0])
-    assert read(source, reader=2)[0] == [Q, Q]
-    assert "are misread" in old_faults(config(reader=2), make_tokenizer(tmp_path / "tokenizer"), None, [source])[0]
-    with pytest.raises(ManifestError, match="need reader = 3"):
-        config().from_table({"source": "files", "examples": True, "reader": 2, "columns": "choices=a"})
+    check_features("quiz", features, config())
 
 
 @pytest.mark.slow
 def test_markers_in_messages_are_counted(tmp_path):
     rows = [{"messages": [user("q"), bot("The <end> ends it.")]}] * 3
-    _, report = encode(tmp_path, rows, make_tokenizer(tmp_path / "tokenizer"), reader=3, chat_template=TURNS)
+    _, report = encode(tmp_path, rows, make_tokenizer(tmp_path / "tokenizer"), chat_template=TURNS)
     assert "3 times: a message contains <end>, which is read as that special token and not as text" in report.lines()

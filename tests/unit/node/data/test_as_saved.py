@@ -9,14 +9,14 @@ from atoll.__main__ import run
 from atoll.node.data.formats.documents import Reader, find_columns
 from atoll.node.data.formats.report import Report
 from atoll.node.data.formats.streams import Source
-from atoll.node.data.pinning import old_faults, survey_of
+from atoll.node.data.pinning import survey_of
 from atoll.node.data.tokens.templates import stop_tokens
 from atoll.protocol.base.errors import DataError
 
 from .chats import PROMPT, bot, call, chunks_of, config, encode, make_tokenizer, result, shown, system, template, user
 from .inputs import jsonl, put
 
-NEW = config(reader=3)
+NEW = config()
 TIDE = {"name": "tide", "description": "d", "parameters": {"type": "object"}}
 TOOLS = [{"type": "function", "function": TIDE}]
 TEXTS = ["It's \"six\",\n\\ [ü] {'a': 1}", "nine", "[1, 2]"]
@@ -93,18 +93,16 @@ def test_nan_and_empty_answers_are_not_trained(tmp_path):
         lambda text: {"conversations": [{"from": "human", "value": "q"}, {"from": "gpt", "value": text}]},
     ],
 )
-def test_an_answer_of_only_white_space_is_left_out_or_reported(tmp_path, row_of, blank):
+def test_an_answer_of_only_white_space_is_left_out(tmp_path, row_of, blank):
     rows = [row_of("a"), row_of(blank)]
-    assert len(chunks_of(tmp_path, rows, NEW.model_copy(update={"reader": 5}), report := Report())) == 1
+    assert len(chunks_of(tmp_path, rows, NEW, report := Report())) == 1
     assert report.dropped == {"an answer is only white space": 1}
-    assert len(chunks_of(tmp_path, rows, NEW.model_copy(update={"reader": 4}), report := Report())) == 2
-    assert "1 time: an answer of only white space is trained" in "\n".join(report.lines())
 
 
 def test_white_space_stays_beside_a_tool_call_and_in_an_untrained_answer(tmp_path):
     call = {"tool_calls": [{"type": "function", "function": {"name": "tide", "arguments": "{}"}}]}
     rows = [{"messages": [user("q"), bot("\n") | keys, user("r"), bot("a")]} for keys in (call, {"weight": 0})]
-    assert len(chunks_of(tmp_path, rows, NEW.model_copy(update={"reader": 5}), Report())) == 2
+    assert len(chunks_of(tmp_path, rows, NEW, Report())) == 2
 
 
 @pytest.mark.parametrize(
@@ -230,15 +228,12 @@ configs:
         ("README a1 a2 b/train c", "a1 a2", ""),
     ],
 )
-@pytest.mark.parametrize("reader", [2, 3])
-def test_splits(tmp_path, tokenizer, names, trained, held, reader):
+def test_splits(tmp_path, names, trained, held):
     files = {f"{name}.jsonl": jsonl([{"text": f"the text of {name}"}]) for name in names.split() if name != "README"}
     path = str(put(tmp_path, files | ({"README.md": CARD} if "README" in names else {})))
-    survey = survey_of(config(reader=reader, path=path), None)
+    survey = survey_of(config(path=path), None)
     for split, expected in (("train", trained), ("validation", held)):
         assert [file.name[:-6] for file in survey.selection.files if file.split == split] == expected.split()
-    old = survey_of(config(path=path), None)
-    assert bool(old_faults(config(path=path), tokenizer, old.index, [])) == (names != "latest contest")
 
 
 def test_validation_rows_in_the_training_data_are_counted(tmp_path, capsys):
@@ -286,11 +281,10 @@ FAULTS = {
         for name in FAULTS
     ],
 )
-def test_new_runs_train_the_right_text_and_signed_runs_warn(tmp_path, tokenizer, fault):
+def test_the_right_text_is_trained_despite_the_faults_of_a_template(tmp_path, tokenizer, fault):
     tokenizer.backend.chat_template, row, expected = FAULTS[fault]
-    (tokens,), report = encode(tmp_path, [row], tokenizer, reader=2)
+    (tokens,), report = encode(tmp_path, [row], tokenizer)
     assert (shown(tokens, tokenizer), report.lines()) == (expected, [])
-    assert old_faults(config(), tokenizer, None, [Source("train.jsonl", tmp_path / "train.jsonl")])
     if "header" in fault:
         assert tokenizer.decode(stop_tokens(tokenizer, config())) == "<end><eos>"
 
@@ -299,7 +293,7 @@ def test_new_runs_train_the_right_text_and_signed_runs_warn(tmp_path, tokenizer,
 def test_what_changes_the_trained_text_is_counted(tmp_path, tokenizer):
     tokenizer.backend.chat_template = template("qwen3")
     turns = [user("a"), bot("b", reasoning_content="hm", train_on_turn="no"), *TWO[2:]]
-    _, report = encode(tmp_path, [{"messages": turns, "id": 1}] * 3, tokenizer, reader=2)
+    _, report = encode(tmp_path, [{"messages": turns, "id": 1}] * 3, tokenizer)
     assert [line[:17] for line in report.lines()] == ["not used: id", "3 times: messages", "3 times: reasonin"]
 
 
@@ -317,7 +311,7 @@ def test_reasoning_is_trained_as_with_the_training_template_of_trl(tmp_path, tok
     expected = tokenizer.backend.apply_chat_template(
         turns, chat_template=get_training_chat_template(tokenizer.backend), return_assistant_tokens_mask=True
     )
-    (tokens,), _ = encode(tmp_path, [{"messages": turns}], tokenizer, reader=2)
+    (tokens,), _ = encode(tmp_path, [{"messages": turns}], tokenizer)
     pairs = list(zip(expected["input_ids"], map(bool, expected["assistant_masks"]), strict=True))
     # This tokenizer lacks the template's end of turn, so EOS follows.
     assert [(token % 2**31, token < 2**31) for token in tokens.tolist()[:-1]] == pairs

@@ -1,11 +1,11 @@
-"""Pages, books and office files give what a browser or an office program shows, and runs of 0.10.0 keep their text."""
+"""Pages, books and office files give what a browser or an office program shows."""
 
 import functools
 
 import pytest
 
 from atoll.node.data.conversion import office_formats, page_styles
-from atoll.node.data.conversion.output import THIRD, Unreadable
+from atoll.node.data.conversion.output import Unreadable
 
 from .inputs import put
 from .originals import survey
@@ -59,13 +59,12 @@ def test_text_that_cannot_be_seen_is_reported(converted, outer, inner, is_report
     html = f"<p>a<div style='{outer}'> <p style='{inner}'>code</div>"
     warning = "kept although they are transparent, tiny or off the screen"
     assert converted("a.html", html) == ("a\ncode", [f"4 characters are {warning}"] * is_reported)
-    assert converted("a.html", html, THIRD) == ("a\ncode", [])
     message = f"Subject: b\nContent-Type: text/html\n\n{html}"
     assert converted("a.eml", message)[1] == [f"in 1 message, words are {warning}"] * is_reported
 
 
 def test_style_sheets_that_are_not_applied_are_reported(tmp_path):
-    found = survey(put(tmp_path / "site", {"index.html": "<p>Tides", "a.css": "p{display:none}"}), converters=4)
+    found = survey(put(tmp_path / "site", {"index.html": "<p>Tides", "a.css": "p{display:none}"}))
     assert any("such as a.css, are not applied" in warning for warning in found.selection.warnings)
 
 
@@ -73,24 +72,23 @@ ARTICLE = "High water is at six. " * 30
 
 
 @pytest.mark.parametrize(
-    ("html", "text", "third"),
+    ("html", "text"),
     [
-        ("<pre><span class=linenos>1</span>5 * berths</pre>", "5 * berths", "15 * berths"),
-        ("<table><tr><td class=linenos><pre>1\n2</pre><td><pre>a\n b</pre></table>", "a\n b", "1 2\ta b"),
-        ("<p>In 1815<span class=pagenum>[Pg 12]</span> it", "In 1815 it", "In 1815[Pg 12] it"),
-        ("<p>In <span epub:type=pagebreak>12</span>1815", "In 1815", "In 121815"),
-        ("<p>In 1815<span style='float:right'>12</span>", "In 1815 12", "In 181512"),
-        ("<p><span style='float:left'>T</span>ides of 1<b>8</b>15", "Tides of 1815", "Tides of 1815"),
-        ("10<sup><span style='margin:1px'>6</span></sup>", "10⁶", "10⁶"),
-        ("<table><tr><td>Tides<td class=pageno>12</table>", "Tides\t12", "Tides\t12"),
-        ("<p>See page <a class=pageno>44</a>.", "See page 44.", "See page 44."),
-        ("a<nav><div><a href=/>Home</a></nav><p>b", "a\nb", "a"),
-        (f"a<nav><p>{ARTICLE}", f"a\n{ARTICLE.strip()}", "a"),
+        ("<pre><span class=linenos>1</span>5 * berths</pre>", "5 * berths"),
+        ("<table><tr><td class=linenos><pre>1\n2</pre><td><pre>a\n b</pre></table>", "a\n b"),
+        ("<p>In 1815<span class=pagenum>[Pg 12]</span> it", "In 1815 it"),
+        ("<p>In <span epub:type=pagebreak>12</span>1815", "In 1815"),
+        ("<p>In 1815<span style='float:right'>12</span>", "In 1815 12"),
+        ("<p><span style='float:left'>T</span>ides of 1<b>8</b>15", "Tides of 1815"),
+        ("10<sup><span style='margin:1px'>6</span></sup>", "10⁶"),
+        ("<table><tr><td>Tides<td class=pageno>12</table>", "Tides\t12"),
+        ("<p>See page <a class=pageno>44</a>.", "See page 44."),
+        ("a<nav><div><a href=/>Home</a></nav><p>b", "a\nb"),
+        (f"a<nav><p>{ARTICLE}", f"a\n{ARTICLE.strip()}"),
     ],
 )
-def test_a_page_keeps_its_facts(converted, html, text, third):
+def test_a_page_keeps_its_facts(converted, html, text):
     assert converted("a.html", html)[0] == text
-    assert converted("a.html", html, THIRD)[0] == third
 
 
 @pytest.mark.parametrize(
@@ -152,14 +150,13 @@ SITE = {
 
 
 def test_a_built_site_gives_only_its_text(tmp_path):
-    found = survey(put(tmp_path / "site", SITE), converters=4)
+    found = survey(put(tmp_path / "site", SITE))
     assert {file.name for file in found.index.files} == {"index.html.txt", "notes.md"}
 
 
-@pytest.mark.parametrize(("converters", "further"), [(3, {}), (4, {"package.json": "{}"})])
-def test_scripts_that_outweigh_the_pages_are_reported(tmp_path, converters, further):
+def test_scripts_that_outweigh_the_pages_are_reported(tmp_path):
     files = {name: SITE[name] for name in ("index.html", "assets/chunk.1f2e.js")}
-    found = survey(put(tmp_path / "site", files | further), converters=converters)
+    found = survey(put(tmp_path / "site", files | {"package.json": "{}"}))
     assert any("of scripts and styles are trained too" in warning for warning in found.selection.warnings)
 
 
@@ -208,7 +205,6 @@ def test_a_text_box_beside_the_slide_is_left_out(converted):
     group = f"<grpSp><grpSpPr><a:xfrm>{halved}</a:xfrm></grpSpPr>{box('c', 6500)}{box('x', 7100)}</grpSp>"
     content = slides(box("a", -100) + box("x", -200) + box("x", 0, 800) + box("b", 0, 820, turn=90) + group)
     assert converted("a.pptx", content) == ("a\nb\nc", ["left out 3 shapes beside the slides"])
-    assert converted("a.pptx", content, THIRD)[0].count("x") == 3
 
 
 def points(*values):

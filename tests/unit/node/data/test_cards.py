@@ -4,8 +4,7 @@ import json
 
 import pytest
 
-from atoll.node.data.pinning import old_faults, survey_of
-from atoll.node.data.tokens.tokenizer import ByteTokenizer
+from atoll.node.data.pinning import survey_of
 
 from .chats import config
 from .inputs import jsonl, put
@@ -50,7 +49,7 @@ def test_the_splits_are_those_of_load_dataset(card, tmp_path):
 
     path = data_set(tmp_path / "set", {"config_name": "default"} | CARDS[card], {"config_name": "b", "data_dir": "v1"})
     expected = datasets.load_dataset(path, cache_dir=str(tmp_path / "cache"))
-    survey = survey_of(config(reader=3, path=path), None)
+    survey = survey_of(config(path=path), None)
     for split in ("train", "validation"):
         assert used(survey, split) == (sorted(expected[split]["text"]) if split in expected else [])
     assert any("also lists v2/test.jsonl" in note for note in survey.report.notes) == (card == "two splits")
@@ -58,13 +57,6 @@ def test_the_splits_are_those_of_load_dataset(card, tmp_path):
 
 def test_configurations_without_a_default_are_named(tmp_path):
     path = data_set(tmp_path, *({"config_name": name, "data_dir": name} for name in ("v1", "v2")))
-    survey = survey_of(config(reader=3, path=path), None)
+    survey = survey_of(config(path=path), None)
     assert used(survey, "train") == ["v1/train", "v2/train"]
     assert "no default among v1, v2" in survey.report.notes[0]
-
-
-def test_a_signed_run_keeps_its_files_and_is_warned(tmp_path):
-    old = config(reader=2, path=data_set(tmp_path, {"config_name": "default"} | CARDS["any folders"]))
-    survey = survey_of(old, None)
-    assert "data/a/pretrain" in used(survey, "train")
-    assert "data/a/pretrain.jsonl" in old_faults(old, ByteTokenizer(), survey.index, [])[0]

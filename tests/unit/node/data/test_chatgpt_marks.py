@@ -5,7 +5,6 @@ import json
 import pytest
 
 from atoll.node.data.conversion.chat_exports import convert_chats
-from atoll.node.data.conversion.output import SECOND, VERSION
 
 from .originals import node
 
@@ -29,9 +28,9 @@ def question(text):
 
 @pytest.fixture
 def read(tmp_path):
-    def texts_and_losses(row, version=VERSION):
+    def texts_and_losses(row):
         (tmp_path / "c.json").write_text(json.dumps([row]))
-        output = convert_chats(tmp_path / "c.json", version)
+        output = convert_chats(tmp_path / "c.json")
         (line,) = output.parts[""]
         return [message["content"] for message in json.loads(line)["messages"][3:]], output.losses
 
@@ -117,13 +116,7 @@ def test_a_stopped_answer_of_claude_is_not_trained(read):
     messages[-1]["stop_reason"] = "user_canceled"
     row = {"uuid": "a", "chat_messages": messages}
     assert read(row) == ([], ["1 conversation cut off at an answer that was stopped before its end"])
-    assert read(row, SECOND) == (["Ahoy"], [])
 
 
 def test_a_conversation_without_a_current_node_is_whole_in_any_order_of_keys(read):
     assert read({"mapping": dict(reversed(chat(answer("Here."))["mapping"].items()))}) == (["Here."], [])
-
-
-def test_a_run_of_0_9_0_keeps_its_text(read):
-    row = chat(answer(BOOK), question("Write"), answer(DRAFT, "interrupted"))
-    assert read(row, SECOND) == (["Book at before noon.", "Write", DRAFT], [])

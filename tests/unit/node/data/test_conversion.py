@@ -29,7 +29,7 @@ def own_cache(tmp_path, monkeypatch):
 
 
 def chunks(path):
-    reader = Reader(config(reader=4, path=str(path)))
+    reader = Reader(config(path=str(path)))
     files = survey(path).selection.files
     return [chunk for file in files for chunk in reader.read(Source(file.name, file.path), file.column)]
 
@@ -213,7 +213,7 @@ def test_a_run_shares_only_the_plain_forms(tmp_path, monkeypatch, kind):
         "validation": data_table(document, book),
         "mixture": {"path": f"{book}|{document}", "weights": "1,1"},
     }[kind]
-    pinned = pin_sharded(config(reader=4, **fields), ByteTokenizer())
+    pinned = pin_sharded(config(**fields), ByteTokenizer())
     publish(pinned, files := tmp_path / "run.files")
 
     # A node with a copy of the originals converts them itself.

@@ -1,4 +1,4 @@
-"""Conversion keeps what formatting and layout say, and runs of release 0.8.0 keep the text that they have pinned."""
+"""Conversion keeps what formatting and layout say."""
 
 import io
 import json
@@ -12,14 +12,11 @@ from openpyxl.cell.rich_text import CellRichText, TextBlock
 from openpyxl.cell.text import InlineFont
 from openpyxl.styles import Font
 
-from atoll.node.data.conversion.output import FORMER, VERSION, Unreadable
+from atoll.node.data.conversion.output import Unreadable
 from atoll.node.data.conversion.store import convert, kind_of
 from atoll.node.data.pinning import open_index, pin_sharded
-from atoll.node.data.selection import as_released
 from atoll.node.data.tokens.tokenizer import ByteTokenizer
 from atoll.node.organiser.drafts.data_checks import survey_warnings
-from atoll.node.organiser.drafts.manifest_draft import build_manifest
-from atoll.node.organiser.steering.changes import revise
 
 from .chats import config
 from .inputs import TEXT, put
@@ -33,9 +30,9 @@ def own_cache(tmp_path, monkeypatch):
 
 @pytest.fixture
 def converted(tmp_path):
-    def text_and_losses(name, content, version=VERSION):
+    def text_and_losses(name, content):
         path = put(tmp_path, {name: content}) / name
-        parts, losses, _ = convert(path, kind_of(path), version)
+        parts, losses, _ = convert(path, kind_of(path))
         return "".join(part.read_text("utf-8") for part in parts.values()).rstrip("\n"), losses
 
     return text_and_losses
@@ -130,7 +127,6 @@ def test_a_bullet_that_says_something_stays(converted, stored, font, sign):
     numbering = f'<abstractNum abstractNumId="1">{level}</abstractNum><num numId="1"><abstractNumId val="1"/></num>'
     content = document(f'<p><pPr><numPr><numId val="1"/></numPr></pPr>{run("Dogs")}</p>', numbering=numbering)
     assert converted("a.docx", content) == (f"{sign} Dogs", [])
-    assert converted("a.docx", content, FORMER) == ("- Dogs", [])
 
 
 def level(depth, form, text, more=""):
@@ -149,17 +145,17 @@ FROM_27 = '<startOverride val="27"/>'
 
 
 @pytest.mark.parametrize(
-    ("overrides", "items", "labels", "former"),
+    ("overrides", "items", "labels"),
     [
-        (override(0, level(0, "decimalZero", "%1")), [in_list(1)], "01", "I"),
-        (override(1, FROM_27), [in_list(1), in_list(1, 1)], "I I.aa", "XXVII XXVII.a"),
-        (override(1, level(1, "decimal", "%1.%2", "<isLgl/>")), [in_list(1), in_list(1, 1)], "I 1.1", "I I.a"),
-        ("", [in_list(1, 1), in_list(1)], "I.a II", "I.a I"),
-        ("", ['<pStyle val="Clause"/>'], "I", ""),
-        ("", [in_list(2)], "I", ""),
+        (override(0, level(0, "decimalZero", "%1")), [in_list(1)], "01"),
+        (override(1, FROM_27), [in_list(1), in_list(1, 1)], "I I.aa"),
+        (override(1, level(1, "decimal", "%1.%2", "<isLgl/>")), [in_list(1), in_list(1, 1)], "I 1.1"),
+        ("", [in_list(1, 1), in_list(1)], "I.a II"),
+        ("", ['<pStyle val="Clause"/>'], "I"),
+        ("", [in_list(2)], "I"),
     ],
 )
-def test_a_list_has_the_labels_that_word_shows(converted, overrides, items, labels, former):
+def test_a_list_has_the_labels_that_word_shows(converted, overrides, items, labels):
     levels = level(0, "upperRoman", "%1") + level(1, "lowerLetter", "%1.%2")
     numbering = (
         f'<abstractNum abstractNumId="1">{levels}</abstractNum>'
@@ -168,8 +164,7 @@ def test_a_list_has_the_labels_that_word_shows(converted, overrides, items, labe
     )
     styles = f'<style styleId="Law"><pPr>{in_list(1)}</pPr></style><style styleId="Clause"><basedOn val="Law"/></style>'
     content = document("".join(f"<p><pPr>{item}</pPr>{run('_')}</p>" for item in items), styles, numbering)
-    for version, expected in ((VERSION, labels), (FORMER, former)):
-        assert converted("a.docx", content, version)[0].replace("_", "").split() == expected.split()
+    assert converted("a.docx", content)[0].replace("_", "").split() == labels.split()
 
 
 def at(x, y, text, size=10):
@@ -261,7 +256,6 @@ def test_text_outside_the_visible_page_is_left_out_and_counted(converted, turn):
     text, losses = converted("a.pdf", cropped)
     assert text.split() == ["Pay", "40", "a", "day"]
     assert losses == ["text outside the visible page is left out (14 characters)"]
-    assert "note" in converted("a.pdf", cropped, FORMER)[0]
 
 
 def test_the_fields_of_a_form_are_named_as_not_read(converted):
@@ -274,7 +268,7 @@ def test_the_fields_of_a_form_are_named_as_not_read(converted):
 def test_an_optional_digit_after_a_zero_is_shown(converted):
     book = openpyxl.Workbook()
     book.active.cell(1, 1, 1).number_format = r"\1\.0#"
-    assert [converted("a.xlsx", saved(book), version)[0] for version in (VERSION, FORMER)] == ["1.01", "1.1"]
+    assert converted("a.xlsx", saved(book))[0] == "1.01"
 
 
 def saved(book):
@@ -378,7 +372,6 @@ def test_a_fraction_or_a_condition_is_written_as_the_cell_shows_it(converted, va
     book = openpyxl.Workbook()
     book.active.cell(1, 1, value).number_format = form
     assert converted("a.xlsx", saved(book)) == (text, [])
-    assert converted("a.xlsx", saved(book), FORMER) == (str(value), [])
 
 
 def test_an_old_export_of_claude_is_put_in_order_and_loses_its_thoughts(converted):
@@ -421,7 +414,7 @@ def test_an_existing_run_skips_only_the_uploads_and_canvases_of_an_export(tmp_pa
     folder = put(tmp_path / "in", {"conversations.json": json.dumps([CHATGPT])} | others | account)
     with as_released([folder], "0.9.0"):
         assert [file.name for file in survey(folder).selection.files] == ["conversations.json.jsonl", *own]
-        assert ("file_policy.txt" in survey(folder, sampling=2).selection.skipped) == bool(account)
+        assert ("file_policy.txt" in survey(folder).selection.skipped) == bool(account)
 
 
 CONTACTS = [["question", "Phone", "answer", None], *([ask, "555 0100", tell, "rude"] for ask, tell in FAQ[1:])]
@@ -435,7 +428,7 @@ def test_the_unused_columns_of_a_sheet_are_not_shared(tmp_path, fields):
     assert not any("volunteers get" in line for line in survey_warnings(found))
 
     # A node that has the original and the index derives the same file.
-    pinned = pin_sharded(config(reader=4, sampling=3, path=str(path), **fields), ByteTokenizer())
+    pinned = pin_sharded(config(path=str(path), **fields), ByteTokenizer())
     shutil.copy(tmp_path / "cache" / "files" / pinned.files, tmp_path / "index")
     shutil.rmtree(tmp_path / "cache")
     (shared,) = open_index(pinned, ByteTokenizer(), tmp_path / "index")[1]
@@ -456,23 +449,12 @@ def documents(tmp_path):
 
 
 @pytest.mark.parametrize("has_index", [True, False], ids=["pinned index", "index computed again"])
-def test_the_originals_of_an_older_run_give_its_text_again(tmp_path, documents, has_index):
-    pinned = pin_sharded(config(reader=4, sampling=2, path=str(documents)), ByteTokenizer())
+def test_the_originals_of_a_run_give_its_text_again(tmp_path, documents, has_index):
+    pinned = pin_sharded(config(path=str(documents)), ByteTokenizer())
     if has_index:
         shutil.copy(tmp_path / "cache" / "files" / pinned.files, tmp_path / "index")
     shutil.rmtree(tmp_path / "cache")
     _, paths = open_index(pinned, ByteTokenizer(), tmp_path / "index")
     word, table, _ = (path.read_text("utf-8") for path in paths)
-    assert word.startswith("10-12\n")
-    assert "\t" not in table
-
-
-@pytest.mark.parametrize("version", [FORMER, VERSION])
-def test_a_change_of_a_run_keeps_its_converted_files(documents, version):
-    (documents / "a.docx").unlink()
-    put(documents, {"b.pdf": pdf(at(50, 700, "Score") + at(200, 700, 3))})  # Its two texts have the same size.
-    data = config(reader=4, sampling=2 if version == FORMER else 3, path=str(documents))
-    old = build_manifest({"data": data.to_table()}, digest=False)
-    changed = revise(old, {"data.val_tokens": 500})
-    pdf_text, _ = open_index(config(**changed.data), ByteTokenizer())[1]
-    assert ("\t" in pdf_text.read_text()) == (version == VERSION)
+    assert word.startswith("10⁻¹²\n")
+    assert "\t" in table

@@ -10,15 +10,15 @@ import pytest
 from blake3 import blake3
 
 from atoll.__main__ import run
-from atoll.node.data import worker
 from atoll.node.data.cache import ShardCache
 from atoll.node.data.formats.copies import row_digest
 from atoll.node.data.formats.documents import Chunk
 from atoll.node.data.formats.examples import Example
-from atoll.node.data.pinning import data_table, open_index, recipe_of, sharded_table, survey_of
+from atoll.node.data.formats.streams import Source
+from atoll.node.data.pinning import data_table, open_index, recipe_of, repeat_warnings, sharded_table, survey_of
 from atoll.node.data.shards import ShardSamples, ShardTokenizer, schedule_for
 from atoll.node.data.tokens.tokenizer import ByteTokenizer
-from atoll.node.models.data_config import NEWEST_READER, DataConfig
+from atoll.node.models.data_config import DataConfig
 from tests.support.mock_hub import NAME
 
 from .data_hub import hub  # noqa: F401
@@ -43,9 +43,7 @@ def words(count, copies=1, seed=0):
 
 
 def config_of(path, **fields):
-    return DataConfig(
-        **sharded_table(path) | {"examples": True, "packing": "best-fit", "reader": NEWEST_READER} | fields
-    )
+    return DataConfig(**sharded_table(path) | {"packing": "best-fit"} | fields)
 
 
 def sides(config, folder, candidates):
@@ -71,8 +69,6 @@ def test_copies_of_a_held_out_row_are_not_trained_in_any_part(tmp_path, kind, na
     trained, held = sides(config_of(tmp_path / "data"), tmp_path / "new", rows)
     assert 1 <= len(held) <= 3
     assert trained == set(rows) - held.keys()
-    trained, held = sides(config_of(tmp_path / "data", reader=3), tmp_path / "old", rows)
-    assert held.keys() & trained  # A run of an earlier release keeps its split.
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -129,23 +125,17 @@ def test_a_large_hub_data_set_keeps_copies_apart_without_being_read(hub, tmp_pat
 def test_identical_text_files_are_not_held_in_memory(tmp_path):
     rows = words(30, 2)
     put(tmp_path / "data", {f"{number}.txt": word for number, word in enumerate(rows)})
-    assert data_table("data", further={"examples": True, "reader": 3})["source"] == "text"
-    assert data_table("data", further={"examples": True, "reader": 4})["source"] == "files"
+    assert data_table("data")["source"] == "files"
     trained, held = sides(config_of(tmp_path / "data"), tmp_path / "state", rows)
     assert held
     assert not trained & held.keys()
 
 
-@pytest.mark.slow_after(2)
-@pytest.mark.parametrize(("protocol", "copies", "warns"), [(6, 40, True), (5, 40, True), (6, 1, False), (7, 40, False)])
-def test_an_older_run_warns_of_copies_in_commands_and_on_nodes(tmp_path, capsys, protocol, copies, warns):
-    put(tmp_path, {"a.jsonl": jsonl(map(KINDS["text"], words(800 // copies, copies)))})
-    assert run(["manifest", "new", "--data", "a.jsonl", "--protocol", str(protocol)]) == 0
-    assert ("validation loss is too low" in capsys.readouterr().err) == warns
-    assert f"reader = {protocol - 3}" in (tmp_path / "run.toml").read_text()
-    table, warnings = config_of(tmp_path / "a.jsonl", reader=protocol - 3).to_table(), []
-    worker._open(worker.Setup(table, None, str(tmp_path / "state"), CONTEXT), warnings)
-    assert ["98% of the rows" in warning for warning in warnings] == [True] * warns
+def test_copies_in_a_text_that_is_held_in_memory_are_warned_of(tmp_path):
+    folder = put(tmp_path / "data", {f"{number}.txt": word for number, word in enumerate(words(30, 2))})
+    sources = [Source(path.name, path) for path in folder.iterdir()]
+    (warning,) = repeat_warnings(DataConfig(source="text", path=str(folder)), sources)
+    assert "50% of the files" in warning
 
 
 @pytest.mark.parametrize("command", [["data", "show"], ["manifest", "new", "--data"]])
@@ -162,5 +152,3 @@ def test_a_held_out_row_that_is_much_of_the_data_is_warned_of(tmp_path, capsys, 
     put(tmp_path, {"a.jsonl": jsonl(map(KINDS["examples"], words(different, copies=24)))})
     assert run(["data", "show", "a.jsonl"]) == 0
     assert ("to spare a validation set" in "".join(capsys.readouterr())) == warns
-    assert run(["data", "show", "a.jsonl", "--set", "data.sampling=2"]) == 0
-    assert ("at least 33% of the data is never trained" in "".join(capsys.readouterr())) == warns

@@ -74,13 +74,14 @@ def text(path: Path) -> DataConfig:
     return DataConfig(source="text", path=str(path))
 
 
-def test_a_file_of_text_holds_out_its_end(tmp_path: Path) -> None:
+def test_a_file_of_text_holds_out_a_twentieth(tmp_path: Path) -> None:
     file = tmp_path / "book.txt"
     file.write_bytes(bytes(range(32, 127)) * 100)
     corpus = load(pin(text(file)), 64)
     assert corpus.held_out == ()
-    assert corpus.train.tobytes() + corpus.validation.tobytes() == file.read_bytes() + b"\0"
-    assert len(corpus.validation) == 9501 // 20
+    assert len(corpus.validation) == pytest.approx(9500 / 20, rel=0.2)
+    train = corpus.train[: 9501 - len(corpus.validation)]  # Its start is repeated after that.
+    assert sorted(train.tobytes() + corpus.validation.tobytes()) == sorted(file.read_bytes() + b"\0")
 
 
 def test_a_file_of_text_is_known_by_its_name_too(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ import pytest
 
 from atoll.node.data import load, pin
 from atoll.node.data.formats import rows
-from atoll.node.data.formats.documents import Reader, find_column
+from atoll.node.data.formats.documents import Reader, find_columns
 from atoll.node.data.formats.streams import Source
 from atoll.node.data.pinning import data_table, publish, sharded_table, survey_of
 from atoll.node.data.survey import select_local, source_of
@@ -24,6 +24,7 @@ from atoll.protocol.base.errors import DataError
 
 from .inputs import DOCS, README, ROWS, TEXT, arrow, jsonl, parquet, put, table
 
+FILES = DataConfig(source="files")
 IDS = np.arange(300, 900, dtype="<u2").tobytes()
 POINTER = "version https://git-lfs.github.com/spec/v1\noid sha256:" + "ab" * 32 + "\nsize 7\n"
 
@@ -36,10 +37,10 @@ def contents(found):
     documents, pending = [], ""
     for member in (member for shard in found.index.members() for member in shard):
         file = found.selection.files[member.number]
-        for chunk in Reader().read(source_of(member, file.path), file.column) if file.split == "train" else ():
+        for chunk in Reader(FILES).read(source_of(member, file.path), file.column) if file.split == "train" else ():
             pending += chunk.text
             if chunk.is_last:
-                documents.append(pending or chunk.ids)
+                documents.append(pending or chunk.token_ids().astype("<u2").tobytes())
                 pending = ""
     return documents
 
@@ -149,7 +150,7 @@ def test_large_files_are_cut_without_changing_their_documents(tmp_path, monkeypa
         ({"test.txt": TEXT}, "files"),
     ],
 )
-def test_only_small_clean_text_gets_the_source_that_every_release_reads(tmp_path, more, source):
+def test_only_small_clean_text_is_held_in_memory(tmp_path, more, source):
     put(tmp_path, {"a.txt": TEXT} | more)
     assert data_table(tmp_path)["source"] == source
     assert data_table(tmp_path, is_bytes=False)["source"] == "files"
@@ -184,7 +185,7 @@ def test_the_turns_of_a_prompt_and_its_completion_are_one_conversation(tmp_path)
     turns = [{"role": "user", "content": "Hello"}, {"role": "assistant", "content": "Hi"}]
     (tmp_path / "a.jsonl").write_text(json.dumps({"prompt": turns[:1], "completion": turns[1:]}))
     source = Source("a.jsonl", tmp_path / "a.jsonl")
-    assert [chunk.messages for chunk in Reader().read(source, find_column(source, None))] == [turns]
+    assert [chunk.example.messages for chunk in Reader(FILES).read(source, find_columns(source, FILES))] == [turns]
 
 
 def test_a_column_name_inside_quoted_text_does_not_make_a_header(tmp_path):

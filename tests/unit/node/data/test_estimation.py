@@ -48,7 +48,7 @@ def write(path, rows):
 
 
 def data_at(path, **fields):
-    return config(**{"path": str(path), "reader": 4, "packing": "best-fit", "val_tokens": 200} | fields)
+    return config(**{"path": str(path), "packing": "best-fit", "val_tokens": 200} | fields)
 
 
 @pytest.fixture

@@ -6,8 +6,7 @@ import shutil
 import pytest
 
 from atoll.node.data import pin
-from atoll.node.data.pinning import data_table, open_index, pin_sharded, publish, survey_of
-from atoll.node.data.selection import as_released
+from atoll.node.data.pinning import data_table, pin_sharded, publish
 from atoll.node.data.tokens.tokenizer import ByteTokenizer
 from atoll.node.models.data_config import DataConfig
 from atoll.node.organiser.drafts.data_checks import privacy_warnings
@@ -106,15 +105,9 @@ def test_only_the_conversations_are_used(tmp_path, layout, naming):
     assert any(f"left out {len(LAYOUTS[layout]) - 1} files in {folder}," in warning for warning in found.warnings)
 
 
-@pytest.mark.parametrize("fields", [{}, {"reader": 2}, {"reader": 4, "sampling": 2}])
-def test_an_older_protocol_gets_the_same_files(export, fields):
-    found = survey_of(config(**data_table(export), **fields), None)
-    assert [file.name for file in found.selection.files] == ["conversations.json.jsonl"]
-
-
 @pytest.mark.slow
 def test_a_server_gets_nothing_else(tmp_path, export):
-    pinned = pin_sharded(config(**data_table(export), reader=4, sampling=3, chat_template=TEMPLATE), ByteTokenizer())
+    pinned = pin_sharded(config(**data_table(export), chat_template=TEMPLATE), ByteTokenizer())
     publish(pinned, files := tmp_path / "run.files")
     table = pinned.to_table()
     served = [piece.path for piece in locate_pieces(table, read_list(table, files), (), pinned=files)]
@@ -168,31 +161,16 @@ def test_text_in_memory_takes_no_export(export):
             pin(DataConfig(source="text", path=str(path)))
 
 
-@pytest.mark.parametrize("source", ["files", "private"])
-def test_a_node_of_an_existing_run_keeps_its_files(tmp_path, export, source):
-    for name in ("conversations.json", "users.json"):  # Then a new run has no file at all.
-        (export / name).unlink()
-    data = config(reader=4, sampling=3, source=source, path=str(export))
-    with as_released([export], "0.9.0"):
-        before = survey_of(data, ByteTokenizer()).index
-    assert MEMORIES in [file.name for file in before.files]
-    known = tmp_path / "index"
-    if source == "private":
-        known.write_bytes(before.encode())
-    else:
-        data = data.model_copy(update={"files": before.digest()})
-    assert open_index(data, ByteTokenizer(), known)[0] == before
-
-
 @pytest.mark.slow
-def test_an_existing_run_is_warned_of_until_it_gets_its_data_again(export):
-    table = config(reader=4, sampling=3, path=str(export)).to_table()
-    with as_released([export], "0.9.0"):
+def test_an_existing_run_is_warned_of_until_it_gets_its_data_again(export, monkeypatch):
+    table = config(path=str(export)).to_table()
+    with monkeypatch.context() as patch:  # 0.9.0 left out only the files that it knew.
+        known = dict.fromkeys(["users.json", f"projects/{UUID}.json"], export)
+        patch.setattr("atoll.node.data.own_files.rest_of_exports", lambda *_: known)
         old = build_manifest({"data": table}, digest=False)
     (warning,) = (warning for warning in data_use(old).warnings if "chat export" in warning)
     assert "shares 3 files" in warning
     assert f"diary/today.md; letter.docx.txt; {MEMORIES};" in warning
-    assert revise(old, {"data.val_tokens": 500}).data["count"] == 4
     renewed = revise(old, {"data.path": [str(export)]})
     assert renewed.data["count"] == 1
     assert not privacy_warnings(renewed)

@@ -23,7 +23,7 @@ LINES = [f"The tide at pier {number} turns at noon." for number in range(100)]
 
 
 def survey(folder, **fields):
-    return survey_of(DataConfig(**sharded_table(folder), **{"examples": True} | fields), None)
+    return survey_of(DataConfig(**sharded_table(folder), **fields), None)
 
 
 def source(folder, name, content):
@@ -37,7 +37,7 @@ def written(rows, delimiter=","):
 
 
 def read_csv(folder, content, wanted=("text", "code")):
-    return list(csv_rows(source(folder, "a.csv", content), wanted, exact=True))
+    return list(csv_rows(source(folder, "a.csv", content), wanted))
 
 
 @pytest.mark.parametrize("delimiter", ",;\t")
@@ -86,7 +86,6 @@ def test_the_answers_of_a_table_without_a_header_are_not_dropped_silently(tmp_pa
     with pytest.raises(DataError, match="--columns"):
         survey(tmp_path)
     assert survey(tmp_path, columns="prompt=1,completion=2").count("train") == 100
-    assert survey(tmp_path, examples=None).count("train") == 99
 
 
 @pytest.mark.parametrize("later", ["", '"'])
@@ -116,7 +115,7 @@ def test_wide_token_ids_are_read_from_every_piece(tmp_path, monkeypatch, header,
     monkeypatch.setattr("atoll.node.data.index.SHARD_BYTES", 1502)
     ids = np.arange(261_000, 264_000, dtype=dtype)
     index = survey(put(tmp_path, {"train.bin": header + ids.tobytes()})).index
-    members, reader = [m for shard in index.members() for m in shard], Reader(DataConfig(examples=True))
+    members, reader = [m for shard in index.members() for m in shard], Reader(DataConfig())
     chunks = [chunk for m in members for chunk in reader.read(source_of(m, tmp_path / "train.bin"), m.file.column)]
     assert len(members) > 3
     assert np.concatenate([chunk.token_ids() for chunk in chunks]).tolist() == ids.tolist()
@@ -126,7 +125,7 @@ def test_an_invalid_json_value_costs_only_its_row(tmp_path):
     table, file = pa.table({"x": pa.array(['{"a": 1}', "{", None, '"b"'], pa.json_())}), io.BytesIO()
     with pa.ipc.new_stream(file, table.schema) as writer:
         writer.write_table(table)
-    rows = list(arrow_rows(source(tmp_path, "a.arrow", file.getvalue()), None, exact=True))
+    rows = list(arrow_rows(source(tmp_path, "a.arrow", file.getvalue()), None))
     assert rows == [{"x": {"a": 1}}, BROKEN, {"x": None}, {"x": "b"}]
 
 
@@ -145,7 +144,7 @@ def test_a_saved_data_set_gives_the_rows_of_load_from_disk(tmp_path):
 
     def read(folder, split):
         files = [file for file in survey(folder).selection.files if file.split == split]
-        return [row for file in files for row in arrow_rows(Source(file.name, file.path), None, exact=True)]
+        return [row for file in files for row in arrow_rows(Source(file.name, file.path), None)]
 
     expected = {split: list(part) for split, part in datasets.load_from_disk(tmp_path).items()}
     assert {split: read(tmp_path, split) for split in expected} == expected

@@ -1,11 +1,9 @@
 """Every field of a fine-tuning format is honoured, listed as unused, or refused by name."""
 
 import json
-import struct
 
 import pytest
 
-from atoll.node.data.faults import find_faults
 from atoll.node.data.formats.columns import NoTextColumn
 from atoll.node.data.formats.documents import check_features, find_columns
 from atoll.node.data.formats.examples import PREFERENCE, Example
@@ -312,11 +310,11 @@ def test_data_that_needs_no_template(tmp_path, tokenizer, row, fields, expected)
     assert shown(tokens, tokenizer) == expected
 
 
-def test_a_long_document_has_one_bos_and_an_old_run_none(tmp_path, tokenizer):
-    for data, count in ((config(), 1), (DataConfig(source="files"), 0)):
-        chunks = chunks_of(tmp_path, "the tide\n" * 20_000, data, name="a.txt")
-        ids = [token for tokens, _ in Encoder(tokenizer, data).encode(chunks) for token in tokens.tolist()]
-        assert (len(chunks) > 1, ids.count(0), ids[0] == 0) == (True, count, bool(count))
+def test_a_long_document_has_one_bos(tmp_path, tokenizer):
+    chunks = chunks_of(tmp_path, "the tide\n" * 20_000, config(), name="a.txt")
+    ids = [token for tokens, _ in Encoder(tokenizer, config()).encode(chunks) for token in tokens.tolist()]
+    assert len(chunks) > 1
+    assert (ids.count(0), ids[0]) == (1, 0)
 
 
 def test_conversations_without_a_template_are_refused(tmp_path, tokenizer):
@@ -366,14 +364,20 @@ def test_a_template_is_pinned_from_a_file_or_a_model(tmp_path, tokenizer):
 @pytest.mark.parametrize(
     ("table", "message"),
     [
-        ({"loss_on": "all"}, "needs examples"),
-        ({"examples": True, "columns": "question=a"}, "the roles are"),
-        ({"examples": True, "columns": "text=a", "text_field": "a"}, "only one"),
+        ({"source": "text", "scripts": True}, "does not apply"),
+        ({"source": "private", "weights": "1"}, "weights needs"),
+        ({"columns": "question=a"}, "the roles are"),
+        ({"columns": "text=a", "text_field": "a"}, "only one"),
     ],
 )
 def test_inconsistent_fields_are_refused(table, message):
     with pytest.raises(ManifestError, match=message):
         DataConfig.from_table({"source": "files"} | table)
+
+
+def test_a_stored_table_may_have_the_retired_keys():
+    retired = {"examples": False, "reader": 2, "sampling": 1, "converters": 3}
+    assert DataConfig.from_table({"source": "files"} | retired) == DataConfig(source="files")
 
 
 def test_the_card_of_a_hub_data_set_is_checked():
@@ -385,31 +389,3 @@ def test_the_card_of_a_hub_data_set_is_checked():
         check_features("x", usable, config())
     with pytest.raises(NoTextColumn, match="prompts without answers"):
         check_features("x", features("prompt"), config())
-
-
-@pytest.mark.parametrize(
-    ("name", "content", "fault"),
-    [
-        ("a.jsonl", [{"messages": CHAT}], "conversations are cut"),
-        ("a.jsonl", [{"messages": [user("q"), call({})]}], "tool calls"),
-        ("a.jsonl", [{"messages": CHAT, "label": False}], "labelled as bad"),
-        ("a.jsonl", [{"messages": [user("q"), bot("a", weight=0)]}], "weight 0"),
-        ("a.jsonl", [{"prompt": ASK, "chosen": "a", "rejected": "b"}], "chosen answers"),
-        ("a.jsonl", [{"prompt": ASK, "completion": TELL}], "joined with a newline"),
-        ("a.jsonl", [{"problem": ASK, "answer": "6"}], "only the column problem"),
-        ("a.csv", "".join(f"{number} {TELL}\n" for number in range(9)), "without a header"),
-        ("a.bin", struct.pack("<256i", 20240801, 7, *[0] * 254) + struct.pack("<9I", *range(9)), "16-bit"),
-        ("a.txt", TELL, "BOS"),
-    ],
-    ids=lambda value: value if isinstance(value, str) and len(value) < 30 else "",
-)
-def test_the_faults_of_an_old_manifest_are_named(tmp_path, tokenizer, name, content, fault):
-    sources = [source_of(tmp_path, content, name)]
-    assert fault in " ".join(find_faults(DataConfig(source="files"), tokenizer, sources=sources))
-    assert not find_faults(config(), tokenizer, sources=sources)
-
-
-def test_an_old_manifest_on_plain_text_has_no_fault(tmp_path):
-    old = DataConfig(source="files")
-    assert not find_faults(old, ByteTokenizer(), ["text"], [source_of(tmp_path, [{"text": TELL, "id": 1}] * 2)])
-    assert find_faults(old, ByteTokenizer(), ["messages"])

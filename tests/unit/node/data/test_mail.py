@@ -1,13 +1,17 @@
 """Mail gives its writer's words, without discarded mail, earlier mail, addresses and links."""
 
 import functools
+import hashlib
 import json
+import shutil
 
 import pytest
 
 from atoll.node.data.conversion.mail_masks import masked
-from atoll.node.data.conversion.output import THIRD, Unreadable
+from atoll.node.data.conversion.output import Unreadable
+from atoll.node.data.index import Index, IndexedFile, Shard
 from atoll.node.data.shared_exports import conversion_notes, export_warnings
+from atoll.protocol.sync.file_list import FilePiece
 
 from .chats import config
 from .inputs import put
@@ -49,14 +53,8 @@ def test_discarded_mail_is_left_out(converted, header):
     text, losses = converted("a.mbox", content)
     assert bodies(text) == ["Number 0."]
     assert losses == ["left out 1 message in spam or trash, or among the drafts"]
-    assert len(bodies(converted("a.mbox", content, THIRD)[0])) == 2
     with pytest.raises(Unreadable, match="spam, deleted or a draft"):
         converted("a.eml", header.encode() + b"\n" + bytes(mail("One")))
-
-
-def test_the_third_converters_do_not_claim_to_leave_out_drafts(converted):
-    _, losses = converted("a.mbox", mailbox("X-Unsent: 1", "X-Gmail-Labels: Trash"), THIRD)
-    assert losses == ["left out 1 message in spam or trash"]
 
 
 @pytest.mark.parametrize(
@@ -67,15 +65,15 @@ def test_a_mailbox_of_discarded_mail_is_left_out(tmp_path, name):
     kept = "All mail Including Spam and Trash.mbox"
     content = mailbox("To: b@example.org")
     folder = put(tmp_path / "in", {kept: content, "drafts/plan.txt": "Sail at six.", name: content + b"More\n"})
-    found = survey(folder, converters=4)
+    found = survey(folder)
     assert {file.name for file in found.index.files} == {f"{kept}.jsonl", "drafts/plan.txt"}
     assert any("named like spam, trash or drafts" in warning for warning in found.selection.warnings)
-    assert len(survey(folder, converters=3).index.files) == 3
+    assert len(survey(folder).index.files) == 3
 
 
 def test_a_mailbox_that_the_shell_has_named_is_left_out_too(tmp_path):
     folder = put(tmp_path / "in", {"Inbox.mbox": mailbox("To: a"), "Trash.mbox": mailbox("To: b")})
-    found = survey("|".join(map(str, folder.iterdir())), converters=4)
+    found = survey("|".join(map(str, folder.iterdir())))
     assert [file.name for file in found.index.files] == ["Inbox.mbox.jsonl"]
 
 
@@ -83,7 +81,7 @@ def test_the_labels_and_mailboxes_that_are_used_are_counted(tmp_path):
     labels = ["Inbox,Sbwriel", "Inbox", "Trash,Old"]
     folder = put(tmp_path / "in", {"a.mbox": mailbox(*(f"X-Gmail-Labels: {each}" for each in labels))})
     report = "are in a.mbox (2), with the labels Inbox (2), Sbwriel (1);"
-    assert any(report in warning for warning in survey(folder, converters=4).selection.warnings)
+    assert any(report in warning for warning in survey(folder).selection.warnings)
 
 
 @pytest.mark.parametrize("part", ["", "Takeout", "Takeout/Gmail"])
@@ -94,7 +92,7 @@ def test_only_the_mail_of_a_takeout_is_used(tmp_path, part):
         "Takeout/Kontakte/Alle.vcf": "BEGIN:VCARD\nFN:Eve\nEND:VCARD\n",
         "Takeout/archive_browser.html": "<p>Archive for ann@example.org",
     }
-    found = survey(put(tmp_path / "in", files) / part, converters=4)
+    found = survey(put(tmp_path / "in", files) / part)
     assert [file.name.rpartition("/")[2] for file in found.index.files] == ["Alle E-Mails.mbox.jsonl"]
 
 
@@ -192,12 +190,24 @@ def test_a_subject_is_decoded_as_a_mail_program_does(converted):
     assert converted("a.eml", content)[0] == "Re: ①喆 5\n\nAt six."
 
 
-@pytest.mark.parametrize(("converters", "is_warned"), [(None, True), (3, True), (4, False)])
-def test_an_earlier_run_that_shares_mail_is_warned(tmp_path, converters, is_warned):
-    folder = put(tmp_path / "in", {"a.mbox": mailbox("To: b")})
-    pinned = survey(folder, converters=converters).index.encode()
-    data = config(reader=4, sampling=3, path=str(folder), converters=converters)
-    warnings = export_warnings(data, pinned)
-    assert ["may share spam, deleted mail" in warning for warning in warnings] == [True] * is_warned
-    assert all(f"data.converters={converters or 2} --save" in warning for warning in warnings)
-    assert len(conversion_notes(data, pinned)) == (converters is not None)
+def test_a_run_is_warned_if_its_stored_mail_is_not_what_a_new_run_would_share(tmp_path):
+    def listed(name, content):
+        piece = FilePiece(len(content), hashlib.sha256(content).hexdigest())
+        return Index(1, [IndexedFile(name, [piece], "text")], [Shard(1, 9)]).encode()
+
+    folder = put(tmp_path / "in", {"a.mbox": mailbox("To: b", "X-Unsent: 1")})
+    data = config(path=str(folder))
+    todays = survey(folder).index.encode()
+    assert export_warnings(data, todays) == []
+    assert len(conversion_notes(data, todays)) == 1
+
+    raw = listed("a.mbox", (folder / "a.mbox").read_bytes())
+    with_draft = listed("a.mbox.jsonl", b'{"text": "Number 0."}\n{"text": "Number 1."}\n')
+    for pinned in (raw, with_draft):
+        (warning,) = export_warnings(data, pinned)
+        assert "may share spam, deleted mail" in warning
+    assert conversion_notes(data, raw) == []
+
+    shutil.rmtree(folder)
+    assert export_warnings(data, raw)
+    assert export_warnings(data, todays) == []

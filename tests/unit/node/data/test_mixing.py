@@ -21,11 +21,9 @@ from atoll.node.data.shards import ShardSamples, ShardTokenizer, schedule_for
 from atoll.node.data.survey import Survey
 from atoll.node.data.tokens.tokenizer import ByteTokenizer
 from atoll.node.models.data_config import DataConfig
-from atoll.node.organiser.drafts.manifest_draft import build_manifest
 from atoll.node.organiser.drafts.run_settings import RunSettings
 from atoll.node.organiser.steering.changes import revise
 from atoll.node.organiser.steering.proposal import Proposal
-from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.sync.file_list import FilePiece
@@ -36,7 +34,7 @@ from .inputs import jsonl, put
 
 CONTEXT, MB, BOS = 32, 1_000_000, 2
 LANGUAGES = "abcdefgh"
-NEW = {"examples": True, "packing": "best-fit", "reader": 4, "sampling": 2}
+NEW = {"packing": "best-fit"}
 
 
 class BytesWithBos(ByteTokenizer):
@@ -60,11 +58,11 @@ def answers(language):
     return [{"prompt": row["text"][:5], "completion": row["text"][5:]} for row in rows(language)]
 
 
-def samples_of(folder, tokenizer=None, **fields):
+def samples_of(folder, tokenizer=None, state="state", **fields):
     tokenizer = tokenizer or ByteTokenizer()
     config = DataConfig(**sharded_table(folder / "data") | NEW | fields)
     index, paths = open_index(config, tokenizer, context=CONTEXT)
-    cache = ShardCache(folder / f"state-{config.sampling}")
+    cache = ShardCache(folder / state)
     cache.set_index(index.encode(), recipe_of(config, None, CONTEXT))
     prepare = ShardTokenizer(config, index, paths, cache, tokenizer, CONTEXT).prepare
     return ShardSamples(schedule_for(config, index, CONTEXT, is_bytes=True), cache, prepare)
@@ -116,7 +114,6 @@ def test_long_texts_in_one_shard_are_all_validated(tmp_path, monkeypatch, has_va
     put(tmp_path / "data/validation", texts if has_validation_files else {})
     samples = samples_of(tmp_path)
     assert languages_in(*samples.validation()) == set(LANGUAGES)
-    assert len(languages_in(*samples_of(tmp_path, sampling=None).validation())) <= 2
     batches = [samples.batch(np.arange(samples.schedule.units)), *samples.validation()]
     text = b"|".join(bytes(row[1:].tolist()) for batch in batches for row in batch.tokens)
     repeated = [line for line, count in Counter(re.findall(rb"[a-h]\d{5}\n", text)).items() if count > 1]
@@ -125,10 +122,9 @@ def test_long_texts_in_one_shard_are_all_validated(tmp_path, monkeypatch, has_va
 
 def test_text_in_memory_is_validated_on_all_files(tmp_path):
     put(tmp_path / "data", {f"{name}.txt": name * 9000 for name in LANGUAGES})
-    corpus = load(DataConfig(source="text", path="data", sampling=2), CONTEXT)
+    corpus = load(DataConfig(source="text", path="data"), CONTEXT)
     assert set(corpus.validation.tobytes()) == set(LANGUAGES.encode())
-    assert len(corpus.train) + len(corpus.validation) == 8 * 9001
-    assert set(load(DataConfig(source="text", path="data"), CONTEXT).validation.tobytes()) == set(b"h\0")
+    assert 0 <= len(corpus.train) + len(corpus.validation) - 8 * 9001 < 2 * CONTEXT  # The start is repeated.
 
 
 @pytest.mark.parametrize(("length", "tokens"), [(5, 0), (40, 2), (9001, 450), (4099, 4098), (7, 7)])
@@ -217,8 +213,8 @@ def test_a_live_run_is_warned_of_new_files_that_are_too_large(monkeypatch):
 
 
 def test_a_window_does_not_keep_a_run_from_moving_to_the_standard_library():
-    kept = RunSettings({"data.path": ["stdlib"], "data.sampling": 2, "data.mix_mb": 240})
-    assert DataConfig.from_table(kept.data_table(is_bytes=True)).mix_bytes is None
+    kept = RunSettings({"data.path": ["stdlib"], "data.mix_mb": 240})
+    assert DataConfig.from_table(kept.data_table(is_bytes=True)).source == "stdlib"
 
 
 def test_files_that_are_too_large_to_mix_are_warned_of():
@@ -236,7 +232,9 @@ def test_bos_starts_plain_text_and_changes_no_target(tmp_path, monkeypatch, has_
     put(tmp_path / "data", {"a.jsonl": jsonl({"text": row["text"] * 9} for row in rows("a", 60))})
     if has_examples:
         put(tmp_path / "data", {"b.jsonl": jsonl({"input_ids": [200, at] * 16} for at in range(210, 220))})
-    new, old = (samples_of(tmp_path, BytesWithBos(), sampling=sampling) for sampling in (2, None))
+    new = samples_of(tmp_path, BytesWithBos())
+    monkeypatch.setattr("atoll.node.data.pinning.bos_of", lambda tokenizer: None)
+    old = samples_of(tmp_path, BytesWithBos(), state="without")
     units = np.arange(new.schedule.units)
     assert (old.batch(units).tokens[:, 0] == BOS).mean() < 0.1
     for ours, theirs in zip([new.batch(units), *new.validation()], [old.batch(units), *old.validation()], strict=True):
@@ -250,29 +248,8 @@ def test_bos_starts_text_in_memory():
     assert [token for batch in samples.validation() for token in batch.tokens[:, 1:].flat] == list(range(501, 600))
 
 
-@pytest.mark.parametrize(
-    ("given", "sampling"), [({}, 3), ({"protocol": 9}, 2), ({"protocol": 7}, None), ({"data.sampling": 1}, None)]
-)
-def test_a_run_keeps_the_sampling_with_which_it_began(tmp_path, given, sampling):
-    put(tmp_path, {f"{name}.jsonl": jsonl(rows(name, 50)) for name in "ab"})
-    table = RunSettings({"data.path": ["a.jsonl"], "protocol": 10, **given}).data_table(is_bytes=True)
-    assert table.get("sampling") == sampling
-    manifest = build_manifest({"data": table}, digest=False).replace(protocol=10 if sampling == 3 else 8)
-    mixture = {"data.path": ["a.jsonl", "b.jsonl"], "data.weights": "1,1"}
-    mixed = revise(manifest, mixture).data
-    assert (mixed.get("sampling"), mixed.get("mix_mb")) == (sampling, None)
-    with pytest.raises(UsageError, match="would repeat samples"):
-        revise(manifest, {"data.sampling": 1 if sampling else 2})
-
-
-@pytest.mark.parametrize(
-    ("sampling", "slots", "validation"),
-    [
-        (None, [(139, 875), (132, 667), (119, 1149)], [(0, 0), (0, 3), (0, 6)]),
-        (2, [(195, 853), (328, 340), (268, 627)], [(1, 6), (4, 1), (7, 8)]),
-    ],
-)
-def test_the_samples_of_signed_runs_do_not_change(sampling, slots, validation):
-    *_, schedule = listed(30, 100, sampling=sampling)
-    assert [found[2:] for found in schedule.locate(np.array([0, 9999, 600_000]))] == slots
-    assert schedule.validation[:3] == validation
+def test_the_samples_of_signed_runs_do_not_change():
+    """The numbers are those of 0.11.0."""
+    *_, schedule = listed(30, 100)
+    assert [found[2:] for found in schedule.locate(np.array([0, 9999, 600_000]))] == [(195, 848), (328, 337), (54, 637)]
+    assert schedule.validation[:3] == [(1, 6), (4, 1), (7, 8)]

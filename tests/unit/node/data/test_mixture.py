@@ -81,7 +81,7 @@ def test_every_thousand_sequences_have_the_shares(seed):
 
 def test_the_parts_that_are_prepared_are_those_that_are_read():
     shards = [Shard(1, 900 + 37 * n, source=n // 12) for n in range(36)]
-    data = DataConfig(source="files", examples=True, reader=2, weights="7,0,2", positions=f"{'a' * 12}:90 5+9 40+3")
+    data = DataConfig(source="files", weights="7,0,2", positions=f"{'a' * 12}:90 5+9 40+3")
     mixture, start = Mixture(data, Index(1, [], shards, sources=list("abc")), 64, 1, 8), 3
     for count, parts in mixture.needs([(start, 900)]):
         assert count > 0 and len(parts) == 8  # noqa: PT018
@@ -101,7 +101,7 @@ def test_a_source_is_read_from_its_gaps_before_its_end(rank, count, spans):
 
 def test_a_change_records_the_units_that_were_not_leased_as_gaps():
     def after(positions, cursor):
-        data = DataConfig(source="files", path="x", examples=True, reader=2, weights="1", positions=positions)
+        data = DataConfig(source="files", path="x", weights="1", positions=positions)
         return positions_after(data, cursor, {})
 
     # Of the first 100 units, 12 are allotted but not leased.
@@ -115,7 +115,7 @@ def test_a_change_records_the_units_that_were_not_leased_as_gaps():
 @pytest.mark.slow
 def test_text_and_examples_are_mixed_by_their_weights(capsys):
     manifest = signed(*mixed("x:0.5", "y:0.3", "chats.jsonl:0.2"), "--epochs", "1")
-    assert (manifest.protocol, manifest.data["weights"]) == (12, "0.5,0.3,0.2")
+    assert manifest.data["weights"] == "0.5,0.3,0.2"
     assert "chats.jsonl: 20.0%, 1" in capsys.readouterr().out
     samples = samples_of(manifest)
     batch = samples.batch(np.arange(100))
@@ -172,7 +172,6 @@ def test_a_path_that_exists_keeps_its_meaning(tmp_path):
         (mixed("x:1", "stdlib:1"), "cannot be mixed"),
         ([*mixed("x", "y"), "--columns", "|text=text"], "error: data: expected ROLE=COLUMN"),
         ([*mixed("x:1", "y:1"), "--columns", "|||text=text"], "too many entries"),
-        ([*mixed("x:1", "y:1"), "--protocol", "4"], "protocol 5"),
         ([*mixed("x", "y"), "--set", "data.weights=1,2,3"], "3 weights for 2 sources"),
     ],
 )
@@ -183,7 +182,7 @@ def test_wrong_weights_are_refused(capsys, words, cause):
 
 def test_a_hub_run_cannot_name_a_path_on_a_node():
     with pytest.raises(AtollError, match="takes only hf://"):
-        DataConfig.from_table({"source": "hub", "path": f"hf://{NAME}| x", "examples": True, "reader": 2})
+        DataConfig.from_table({"source": "hub", "path": f"hf://{NAME}| x"})
 
 
 @pytest.mark.slow

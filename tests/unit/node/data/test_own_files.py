@@ -10,13 +10,9 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from atoll.node.data import pin
-from atoll.node.data.pinning import data_table, open_index, survey_of
-from atoll.node.data.selection import as_released
-from atoll.node.data.tokens.tokenizer import ByteTokenizer
+from atoll.node.data.pinning import data_table, survey_of
 from atoll.node.models.data_config import DataConfig
-from atoll.node.organiser.drafts.manifest_draft import build_manifest
 from atoll.node.organiser.drafts.summaries import survey_notes
-from atoll.node.organiser.steering.changes import revise
 from atoll.protocol.base.errors import DataError
 
 from .chats import config
@@ -37,7 +33,7 @@ def folder_of(tmp_path, names):
 
 
 def survey(path, **fields):
-    return survey_of(config(reader=4, path=str(path), **fields), None)
+    return survey_of(config(path=str(path), **fields), None)
 
 
 @pytest.mark.parametrize(
@@ -121,37 +117,6 @@ def test_a_secret_that_is_named_is_used_with_a_warning(tmp_path):
     assert "you have specified a secret" in found.warnings[0]
 
 
-@pytest.mark.parametrize("source", ["files", "private"])
-def test_a_node_of_an_existing_run_keeps_its_files(tmp_path, source):
-    folder = folder_of(tmp_path, [*NOTES, "Dev/a.md", "Testing/a.md"])
-    data = config(reader=4, source=source, path=str(folder))
-    with as_released([folder]):
-        before = survey_of(data, ByteTokenizer()).index
-    assert len(before.files) == 7
-    known = tmp_path / "index"
-    if source == "private":
-        known.write_bytes(before.encode())
-    else:
-        data = data.model_copy(update={"files": before.digest()})
-    assert open_index(data, ByteTokenizer(), known)[0] == before
-    if source == "private":
-        known.unlink()
-        assert len(open_index(data, ByteTokenizer(), known)[0].files) == 8
-
-
-def test_a_change_of_an_existing_run_keeps_its_files_until_they_are_named_again(tmp_path):
-    folder = str(folder_of(tmp_path, [*NOTES, "Dev/a.md", "Testing/a.md"]))
-    other = str(put(tmp_path / "other", {"Testing.md": TEXT, "Tides.md": TEXT * 2}))
-    table = config(reader=4, path=folder).to_table()
-    with as_released([folder]):
-        old = build_manifest({"data": table}, digest=False)
-    assert revise(old, {"data.val_tokens": 500}).data["count"] == 7
-    assert revise(old, {"data.path": [folder, other], "data.weights": "1,1"}).data["count"] == 7 + 2
-    assert revise(old, {"data.path": [folder, other]}).data["count"] == 8 + 2
-    new = build_manifest({"data": table}, digest=False)
-    assert revise(new, {"data.val_tokens": 500}).data["count"] == 8
-
-
 ASK, TELL = "When is high water today?", "It comes at six in the evening."
 LOG = [{"from": "Ann", "text": ASK}, {"from": "Bob", "text": TELL}]
 EXPORTS = {
@@ -216,19 +181,14 @@ def test_a_secret_in_a_table_or_a_long_text_is_warned_of_by_name(tmp_path, name)
     assert re.match(rf"there is a secret in {name} \([a-z ]+\); files are shared whole", warning)
 
 
-@pytest.mark.parametrize("sampling", [2, 3])
-def test_a_new_run_shares_no_token_of_a_sheet_or_a_long_document(tmp_path, sampling):
+def test_a_new_run_shares_no_token_of_a_sheet_or_a_long_document(tmp_path):
     files = {
         "faq.xlsx": workbook(FAQ=[*FAQ, ["Which key?", f"Take {TOKEN}."]]),
         "book.docx": document(f"<p>{run(TEXT * 30)}</p><p>{run(TOKEN)}</p>"),
     }
-    found = survey(put(tmp_path / "in", files), sampling=sampling)
+    found = survey(put(tmp_path / "in", files))
     texts = [file.path.read_text("utf-8") for file in found.selection.files]
     warnings = " ".join(found.warnings)
-    if sampling == 3:
-        assert texts[0].endswith("\n[secret]\n")
-        assert "Which key?,Take [secret].\n" in texts[1]
-        assert "faq.xlsx: [secret] stands for 1 access token" in warnings
-    else:
-        assert [TOKEN in text for text in texts] == [True, True]
-        assert "there is a secret in book.docx.txt (an access token); faq.xlsx.csv" in warnings
+    assert texts[0].endswith("\n[secret]\n")
+    assert "Which key?,Take [secret].\n" in texts[1]
+    assert "faq.xlsx: [secret] stands for 1 access token" in warnings

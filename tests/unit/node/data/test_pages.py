@@ -307,7 +307,7 @@ def names(found):
 
 
 def test_a_run_pins_only_the_text_of_saved_pages(site):
-    found = survey(site, converters=3)
+    found = survey(site)
     assert names(found) == {"Renamed.htm.txt", "Tides.html.txt", "tax_files/note.txt"}
     assert [warning for warning in found.warnings if "markup" in warning] == []
     paths = locate_copy(parse_index(found.index.encode()), [site])
@@ -315,22 +315,16 @@ def test_a_run_pins_only_the_text_of_saved_pages(site):
 
 
 def test_html_can_be_trained_as_source_code(site):
-    found = survey(site, converters=3, scripts=True)
+    found = survey(site, scripts=True)
     assert names(found) >= {"Tides.html", "Tides_files/frame.html", "styles/site.css"}
     assert [warning for warning in found.warnings if "markup" in warning] == []
-
-
-def test_an_earlier_run_keeps_its_raw_pages_and_is_warned(site):
-    found = survey(site)
-    assert names(found) >= {"Tides.html", "Tides_files/frame.html", "styles/site.css"}
-    assert any("Tides.html (8" in warning and "protocol 12" in warning for warning in found.warnings)
 
 
 def test_mail_is_called_personal_and_a_list_of_passwords_is_left_out(tmp_path):
     (tmp_path / "in" / "Inbox.mbox").mkdir(parents=True)
     (tmp_path / "in" / "Inbox.mbox" / "mbox").write_bytes(bytes(mail("At six.")))
     (tmp_path / "in" / "Passwords.rtf").write_text(r"{\rtf1 bank: 1234}")
-    found = survey(tmp_path / "in", converters=3)
+    found = survey(tmp_path / "in")
     assert names(found) == {"Inbox.mbox/mbox.jsonl"}
     assert any("keeps names and signatures" in warning for warning in found.warnings)
 
@@ -339,7 +333,7 @@ def test_mail_is_called_personal_and_a_list_of_passwords_is_left_out(tmp_path):
 def test_mail_that_is_not_converted_causes_a_warning(tmp_path, name):
     content = SEPARATOR + bytes(mail("At six."))
     (tmp_path / name).write_bytes(gzip.compress(content) if name.endswith(".gz") else content)
-    warnings = survey(tmp_path / name, converters=3).warnings
+    warnings = survey(tmp_path / name).warnings
     assert any("with its addresses" in warning for warning in warnings) == (name != "Inbox.mbox")
 
 

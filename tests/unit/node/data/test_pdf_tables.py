@@ -5,7 +5,6 @@ import random
 
 import pytest
 
-from atoll.node.data.conversion.output import SECOND, VERSION
 from atoll.node.data.conversion.pdf import convert_pdf
 
 from .originals import pdf, survey
@@ -50,9 +49,9 @@ def drawn(rows, order=ORDERS["by rows"], lefts=(50, 200, 300, 400), top=600, ste
 
 @pytest.fixture
 def read(tmp_path):
-    def rows_and_losses(*pages, version=VERSION):
+    def rows_and_losses(*pages):
         (tmp_path / "a.pdf").write_bytes(pdf(*pages))
-        output = convert_pdf(tmp_path / "a.pdf", version)
+        output = convert_pdf(tmp_path / "a.pdf")
         return [line.split("\t") for line in "".join(output.parts[""]).splitlines()], output.losses
 
     return rows_and_losses
@@ -101,19 +100,18 @@ def test_numbers_that_only_a_space_separates_keep_their_columns(read):
 
 def test_columns_of_prose_stay_one_after_the_other(read):
     page = drawn([[line, line.upper()] for line in PROSE], ORDERS["by columns"], lefts=(50, 300))
-    assert read(page) == read(page, version=SECOND)
-    assert read(page)[1] == []
+    assert read(page) == ([[" ".join(PROSE)], [" ".join(PROSE).upper()]], [])
 
 
 def test_the_ends_of_paragraphs_do_not_join_a_table_beside_them(read):
     rows = [[text, *cells] for text, cells in zip([PROSE[0], "and stays.", "Or not."], FEES[1:], strict=False)]
     page = drawn([row[:3] for row in rows], ORDERS["the first column first"], lefts=(50, 300, 400), step=24)
-    assert read(page)[0] == read(page, version=SECOND)[0]
+    assert read(page)[0] == [[f"{PROSE[0]} and stays."], ["Or not."], *(row[1:3] for row in rows)]
 
 
 def test_the_numbers_of_lines_do_not_enter_their_prose(read):
     page = drawn([[str(number), line] for number, line in enumerate(PROSE, 1)], ORDERS["by columns"])
-    assert read(page) == read(page, version=SECOND)
+    assert read(page) == ([["1"], ["2"], ["3"], [" ".join(PROSE)]], [])
 
 
 def test_the_lines_of_a_cell_stay_together(read):
@@ -135,7 +133,7 @@ def test_columns_that_may_be_a_table_are_named(tmp_path, monkeypatch, rows, orde
     order = ORDERS.get(order, lambda row, column: (column > 1, row, column))
     (tmp_path / "fees.pdf").write_bytes(pdf(drawn(rows, order)))
     warning = "fees.pdf: the columns on page 1 are read one after another, so a table there may lose its rows"
-    assert warning in survey(tmp_path / "fees.pdf", converters=3).warnings
+    assert warning in survey(tmp_path / "fees.pdf").warnings
 
 
 def test_a_heading_stays_with_its_numbers_although_they_do_not_stand_below_it(read):
@@ -162,20 +160,3 @@ def test_no_order_of_drawing_loses_or_repeats_a_cell(read, seed):
     generator = random.Random(seed)
     rows, _ = read(drawn(FEES, lambda row, column: generator.random()))
     assert sorted(word for row in rows for cell in row for word in cell.split()) == sorted(itertools.chain(*FEES))
-
-
-@pytest.mark.parametrize(
-    ("rows", "converters", "is_named"), [(PRICES, None, True), (PRICES, 3, False), (FEES, None, False)]
-)
-def test_a_run_with_older_converters_names_the_files_that_lose_by_them(
-    tmp_path, monkeypatch, rows, converters, is_named
-):
-    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
-    (tmp_path / "fees.pdf").write_bytes(pdf(drawn(rows)))
-    warnings = survey(tmp_path / "fees.pdf", converters=converters).warnings
-    assert any("reads fees.pdf as atoll 0.9.0 did" in warning for warning in warnings) == is_named
-
-
-def test_a_run_of_0_9_0_keeps_its_text(read):
-    assert read(drawn(PRICES), version=SECOND)[0][2:] == [["Junior", "45"], ["Guest", "45"]]
-    assert read(drawn(FEES, ORDERS["the first column first"]), version=SECOND)[0][:5] == [row[:1] for row in FEES]

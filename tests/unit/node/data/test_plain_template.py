@@ -6,12 +6,11 @@ from atoll.node.data.tokens import plain_template
 from atoll.node.data.tokens.packing import NO_LOSS
 from atoll.node.data.tokens.templates import chat_prompt, pin_template, stop_tokens
 from atoll.node.data.tokens.tokenizer import ByteTokenizer, PretrainedTokenizer
-from atoll.node.models.data_config import NEWEST_READER
 
 from .chats import config, encode, make_tokenizer
 
 pytestmark = pytest.mark.slow
-FIELDS = {"chat_template": plain_template.TEXT, "reader": NEWEST_READER, "sampling": 3}
+FIELDS = {"chat_template": plain_template.TEXT}
 TOOLS = [{"type": "function", "function": {"name": "tide", "parameters": {}}}]
 CALL = {"type": "function", "function": {"name": "tide", "arguments": {"port": "Malmö"}}}
 MESSAGES = [

@@ -1,6 +1,7 @@
 """Whole examples in sequences: each once in an epoch, never cut or mixed with validation, and with little padding."""
 
 import gzip
+import json
 import random
 from collections import Counter
 
@@ -40,9 +41,7 @@ def texts(some):
 
 
 def config_of(path, **fields):
-    return DataConfig(
-        **sharded_table(path), **{"examples": True, "packing": "best-fit", "val_tokens": VAL_TOKENS} | fields
-    )
+    return DataConfig(**sharded_table(path), **{"packing": "best-fit", "val_tokens": VAL_TOKENS} | fields)
 
 
 def samples_of(config, folder, estimate=None):
@@ -135,10 +134,10 @@ def test_long_examples_are_truncated_or_dropped_and_counted(tmp_path, overlong, 
 
 def test_plain_text_stays_a_stream_also_beside_examples(tmp_path):
     put(tmp_path / "data", {"a.txt": "b" * 3000})
-    old = samples_of(config_of(tmp_path / "data", examples=None, packing=None), tmp_path / "old")
     new = epoch(samples_of(config_of(tmp_path / "data"), tmp_path / "state"))
     assert new.positions is None
-    assert (new.tokens == epoch(old).tokens).all()
+    assert (new.tokens[:, 0] == ord("b")).all()
+    assert len(new.tokens) == -(-new.mask.sum() // CONTEXT)
     samples = samples_of(config_of(put(tmp_path / "data", {"b.jsonl": jsonl(rows(50))})), tmp_path / "state")
     found = examples(epoch(samples), *samples.validation())
     assert Counter({text: count for text, count in found.items() if "?" in text}) == texts(rows(50))
@@ -153,14 +152,27 @@ def test_the_cache_follows_a_change_of_settings_and_keeps_the_cursor(tmp_path):
     assert (tmp_path / "state/cursor").read_text() == "7"
 
 
-def test_a_node_reports_lost_examples_and_the_faults_of_an_old_manifest(tmp_path):
+@pytest.mark.parametrize("has_recipe", [True, False])
+def test_the_token_files_of_an_earlier_reader_are_made_again(tmp_path, has_recipe):
+    """A stored table without the retired keys equals a new one, and its index may be the same too."""
+    config = config_of(put(tmp_path / "data", {"a.jsonl": jsonl(rows(50))}))
+    expected = epoch(samples_of(config, tmp_path / "state"))
+    cache = ShardCache(tmp_path / "state")
+    cache.recipe.unlink()
+    if has_recipe:  # As 0.11.0 wrote it.
+        table = config.model_dump(exclude_none=True, exclude={"path"})
+        cache.recipe.write_text(json.dumps([table, None, CONTEXT], sort_keys=True))
+    cache.tokens(Part(0, 0)).write_bytes(bytes(4000))
+    cache.unpacked(0).write_text("stale")
+    cache.download("a" * 64).write_text("a piece")
+    assert (epoch(samples_of(config, tmp_path / "state")).tokens == expected.tokens).all()
+    assert not cache.unpacked(0).exists()
+    assert cache.download("a" * 64).exists()
+
+
+def test_a_node_reports_lost_examples(tmp_path):
     put(tmp_path / "data", {"a.jsonl": jsonl([row | {"id": 1} for row in rows(50, longest=200)])})
-
-    def warnings(config):
-        found = []
-        shards = worker._open(worker.Setup(config.to_table(), None, str(tmp_path / "state"), CONTEXT), found)
-        return " ".join(worker._prepare(shards, Part(0, 0), found).warnings)
-
-    new = warnings(config_of(tmp_path / "data"))
-    assert ("not used: id" in new, "truncated" in new, "wrong tokens" in new) == (True, True, False)
-    assert "the prompts are trained too" in warnings(config_of(tmp_path / "data", examples=None, packing=None))
+    shards = worker._open(worker.Setup(config_of(tmp_path / "data").to_table(), None, str(tmp_path / "state"), CONTEXT))
+    warnings = " ".join(worker._prepare(shards, Part(0, 0), []).warnings)
+    assert "not used: id" in warnings
+    assert "truncated" in warnings

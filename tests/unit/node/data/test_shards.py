@@ -12,10 +12,11 @@ import pytest
 
 from atoll.node.data.cache import ShardCache, write_atomically
 from atoll.node.data.formats.documents import Chunk
+from atoll.node.data.formats.examples import Example
 from atoll.node.data.pinning import open_index, pin_sharded, sharded_table
-from atoll.node.data.schedule import MIXED, Schedule
+from atoll.node.data.schedule import GROUP, Schedule
 from atoll.node.data.shards import ShardSamples, ShardTokenizer
-from atoll.node.data.tokens.packing import NO_LOSS, pack
+from atoll.node.data.tokens.packing import NO_LOSS, Encoder
 from atoll.node.data.tokens.tokenizer import ByteTokenizer, PretrainedTokenizer
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError, DiskFull, NetworkError
@@ -24,7 +25,7 @@ from tests.support.mock_hub import COMMIT, NAME
 from .data_hub import hub  # noqa: F401
 from .inputs import DOCS, README, TEXT, jsonl, put
 
-WIDE = SimpleNamespace(size=1 << 16, end_of_text=0)
+WIDE = SimpleNamespace(size=1 << 16, end_of_text=0, start=[])
 BYTES = ByteTokenizer()
 
 
@@ -35,11 +36,12 @@ def small_shards(monkeypatch, tmp_path):
 
 
 def samples_of(config, folder, tokenizer=BYTES, estimate=1.0):
-    index, paths = open_index(config, tokenizer)
+    config = config.model_copy(update={"val_tokens": 64})
+    index, paths = open_index(config, tokenizer, context=16)
     index.shards[:] = [msgspec.structs.replace(s, tokens=int(s.tokens * estimate)) for s in index.shards]
     cache = ShardCache(folder)
     cache.set_index(index.encode())
-    prepare = ShardTokenizer(config, index, paths, cache, tokenizer).prepare
+    prepare = ShardTokenizer(config, index, paths, cache, tokenizer, 16).prepare
     return ShardSamples(Schedule(index, 16, 3, 64), cache, prepare)
 
 
@@ -71,7 +73,7 @@ def test_a_lease_reads_only_the_parts_that_it_announces(tmp_path):
         samples.batch(np.arange(start, start + 60))
         assert sum(count for count, _ in needs) == 60
         assert set(shards.iterdir()) <= {ShardCache(tmp_path / "state").tokens(p) for _, parts in needs for p in parts}
-        assert len(list(shards.iterdir())) <= 2 * MIXED
+        assert len(list(shards.iterdir())) <= 2 * GROUP
 
 
 def test_the_parts_of_a_compressed_file_hold_each_document_once(tmp_path):
@@ -144,11 +146,11 @@ def test_only_the_turns_of_the_assistant_count(tmp_path):
 
     tokenizer = PretrainedTokenizer(write_tokenizer(tmp_path))
     turns = [("system", "reef"), ("user", "tide"), ("assistant", "tide"), ("user", "boat"), ("assistant", "the reef")]
-    chunk = Chunk(messages=[{"role": role, "content": content} for role, content in turns])
+    chunk = Chunk(example=Example([{"role": role, "content": content} for role, content in turns]))
     plain, prompt = TURN.replace("BODY", BODY), "{% if add_generation_prompt %}<assistant>{% endif %}"
     for template in (plain, plain + prompt, TURN.replace("BODY", MARKED)):
         tokenizer.backend.chat_template = template
-        (tokens,) = pack([chunk], tokenizer)
+        ((tokens, _),) = Encoder(tokenizer, DataConfig()).encode([chunk])
         assert tokenizer.decode(tokens[tokens < NO_LOSS].tolist()) == "tide<|endoftext|>the reef<|endoftext|>"
 
 
@@ -166,7 +168,7 @@ def test_a_hub_data_set_is_pinned_without_a_download_and_fetched_shard_by_shard(
     hub.faults = ["429", "cut", "503"]
     assert b"sailor" in bytes(predicted(samples.batch(np.arange(20))))
     assert not hub.faults
-    assert len(set(hub.downloads)) <= MIXED
+    assert len(set(hub.downloads)) <= GROUP
     hub.faults = ["corrupt"]
     with pytest.raises(NetworkError, match="does not have the pinned hash"):
         samples.validation()

@@ -5,7 +5,6 @@ import io
 import itertools
 import json
 import re
-import shutil
 
 import numpy as np
 import openpyxl
@@ -23,13 +22,10 @@ from atoll.node.data.tokens.tokenizer import ByteTokenizer
 from atoll.node.models.data_config import DataConfig
 from atoll.node.organiser.drafts.examples import Examples
 from atoll.node.organiser.drafts.fine_tuning import held_out_lines
-from atoll.node.organiser.drafts.manifest_draft import build_manifest
 from atoll.node.organiser.drafts.run_settings import RunSettings
-from atoll.node.organiser.steering.changes import revise
 from atoll.node.planning.given_settings import with_data
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import DataError
-from atoll.protocol.rules.manifest import Manifest
 from tests.support.mock_hub import NAME
 
 from .data_hub import hub  # noqa: F401
@@ -82,9 +78,7 @@ def in_a_folder(monkeypatch, tmp_path):
 
 
 def config_of(path="data", **fields):
-    return DataConfig(
-        **sharded_table(path) | {"examples": True, "packing": "best-fit", "reader": 4, "sampling": 3} | fields
-    )
+    return DataConfig(**sharded_table(path) | {"packing": "best-fit"} | fields)
 
 
 def sides(config, tmp_path):
@@ -128,7 +122,7 @@ def test_every_file_is_trained(tmp_path, case):
 @pytest.mark.parametrize("case", TEXTS)
 def test_every_file_of_a_text_in_memory_is_trained(tmp_path, case):
     put(tmp_path / "data", TEXTS[case])
-    check_spared(TEXTS[case], *sides(DataConfig(source="text", path="data", sampling=3), tmp_path))
+    check_spared(TEXTS[case], *sides(DataConfig(source="text", path="data"), tmp_path))
 
 
 def test_every_file_of_a_mixture_is_trained(tmp_path):
@@ -189,35 +183,8 @@ def test_files_that_can_spare_nothing_are_trained_whole_with_a_warning(tmp_path,
         assert "".join(capsys.readouterr()).count("to spare a validation set") == 1
 
 
-@pytest.mark.parametrize("case", ["chapters and notes", "notes among long files", "questions beside documents"])
-def test_an_older_run_counts_and_names_the_files_that_it_never_trains(tmp_path, capsys, case):
-    files = FOLDERS[case]
-    put(tmp_path / "data", files)
-    trained, _ = sides(config_of(sampling=2), tmp_path)
-    untrained = {name for name, share in trained_shares(files, trained).items() if not share}
-    command = ["data", "show", "data", "--tokenizer", "bytes", "--context", "256", "--set", "data.sampling=2"]
-    assert run([*command, "--json"]) == 0
-    shown = json.loads(capsys.readouterr().out)
-    counted = {file["name"] for file in shown["files"] if file["split"] == "validation"}
-    assert counted
-    assert counted <= untrained
-    assert len(untrained - counted) <= 2  # An excerpt may end in a file's first word.
-    assert run(command) == 0
-    said = capsys.readouterr().out
-    assert f"files: {len(files) - len(counted)} trained, {len(counted)} for validation" in said
-    assert f"never trains on, 100% of {min(counted)}" in said
-
-
-def test_an_older_run_with_text_in_memory_names_the_files_that_it_never_trains(tmp_path, capsys):
-    put(tmp_path / "data", texts("a", 1, 6000) | {"b.md": prose(9)} | texts("c", 31, 6000))
-    for protocol, warns in ((9, True), (10, False)):
-        assert run(["manifest", "new", "--data", "data", "--set", f"protocol={protocol}", "--force"]) == 0
-        assert ("never trains on, 100% of b.md" in capsys.readouterr().err) == warns
-
-
 @pytest.mark.parametrize("words", [1000, 1250])
 def test_a_workbook_beside_documents_of_equal_length_keeps_its_questions(tmp_path, words):
-    # The older choice follows the digests, so this text must not depend on the tests before.
     asked = [f"w{number:06d}" for number in range(40)]
     chapters = {
         f"chapter{number}.md": "".join(f"H{number:02d}{at:04d} " for at in range(words)) for number in range(20)
@@ -228,25 +195,21 @@ def test_a_workbook_beside_documents_of_equal_length_keeps_its_questions(tmp_pat
         book.active.append([f"When does {word} leave?", "It leaves at six from the old pier."])
     book.save(content := io.BytesIO())
     put(tmp_path / "data", chapters | {"faq.xlsx": content.getvalue()})
-    trained_before, _ = sides(config_of(sampling=2), tmp_path)
-    assert trained_before.isdisjoint(asked)
     trained, _ = sides(config_of(), tmp_path)
     assert len(trained.intersection(asked)) >= 36
 
 
-@pytest.mark.parametrize(("protocol", "sampling"), [(9, 2), (10, 3)])
-def test_a_draft_counts_the_files_of_the_split_that_a_text_in_memory_gets(tmp_path, capsys, protocol, sampling):
+def test_a_draft_counts_the_files_of_the_split_that_a_text_in_memory_gets(tmp_path, capsys):
     files = CHAPTERS | NOTES
     put(tmp_path / "data", files)
-    command = ["manifest", "new", "--data", "data", "--protocol", str(protocol), "--context", "256", "--verbose"]
+    command = ["manifest", "new", "--data", "data", "--context", "256", "--verbose"]
     assert run([*command, "-o", "run.toml"]) == 0
     said = "".join(capsys.readouterr())
-    corpus = load(DataConfig(source="text", path="data", sampling=sampling), CONTEXT)
+    corpus = load(DataConfig(source="text", path="data"), CONTEXT)
     trained = set(WORD.findall(corpus.train.tobytes().decode()))
     assert 'source = "text"' in (tmp_path / "run.toml").read_text()
     assert min(trained_shares(files, trained).values()) > 0.75
     assert "files: 20 trained, 0 for validation" in said
-    assert "never trains on" not in said
 
 
 def test_a_plan_warns_of_a_text_in_memory_that_can_spare_nothing(tmp_path):
@@ -284,54 +247,6 @@ def test_the_held_out_text_is_stated_beside_the_rows(tmp_path):
     excerpts = sum(stop - start for stretches in survey.index.excerpts.values() for start, stop in stretches)
     (line,) = held_out_lines(Examples.of(survey), RunSettings())
     assert f"{len(survey.index.held_out)} rows, and about {excerpts:,} tokens of the documents" in line
-
-
-@pytest.mark.parametrize("source", ["text", "files"])
-def test_checking_an_older_manifest_names_every_file_that_it_loses(tmp_path, capsys, source):
-    files = texts("a", 2, 6000) | texts("b", 60, 20) | texts("c", 2, 6000)
-    if source == "text":
-        files = texts("page", 130, 140) | texts("z", 1, 150_000)
-    put(tmp_path / "data", files)
-    new = ["manifest", "new", "--data", "data", "--protocol", "9", "--context", "256", "--set", f"data.source={source}"]
-    assert run([*new, "-o", "run.toml"]) == 0
-    assert run(["manifest", "sign", "run.toml", "--key", "owner.key"]) == 0
-    capsys.readouterr()
-    assert run(["manifest", "check", "run.toml"]) == 0
-    said = capsys.readouterr()
-    named = {name: lost for lost, name in re.findall(r"never trained: (\d+)% of (\S+)", said.out)}
-    trained, _ = sides(DataConfig.from_table(Manifest.load(tmp_path / "run.toml").data).located(), tmp_path)
-    shares = trained_shares(files, trained)
-    assert len(named) > 4
-    assert {name for name, share in shares.items() if share < 0.5} <= named.keys()
-    assert all(shares[name] == pytest.approx(1 - int(lost) / 100, abs=0.15) for name, lost in named.items())
-    assert said.err.count("never trains on") == 1
-
-
-@pytest.mark.parametrize(
-    "given",
-    [
-        {"protocol": 9},
-        {"protocol": 9, "data.source": "files"},
-        {"protocol": 6, "data.source": "files"},
-        {"protocol": 3, "data.source": "files"},
-    ],
-)
-def test_a_live_run_spares_files_once_it_has_protocol_10_and_new_data(tmp_path, given):
-    put(tmp_path / "data", CHAPTERS | NOTES)
-    shutil.copytree("data", "copy")
-    table = RunSettings({"data.path": ["data"], **given}).data_table(is_bytes=True)
-    manifest = build_manifest({"data": table}, digest=False).replace(protocol=9)
-    assert revise(manifest, {"data.path": ["copy"]}).data.get("sampling") == table.get("sampling")
-    assert revise(manifest, {"protocol": 10, "data.path": ["copy"]}).data["sampling"] == 3
-    moved = manifest.replace(protocol=10)
-    assert revise(moved, {"data.path": ["copy"]}).data["sampling"] == 3
-    assert revise(moved, {"data.path": ["data"]}).data.get("sampling") == table.get("sampling")
-    assert revise(moved, {"data.path": ["copy"], "data.sampling": 2}).data["sampling"] == 2
-
-
-@pytest.mark.parametrize(("given", "sampling"), [({}, 3), ({"protocol": 9}, 2), ({"data.reader": 3}, 2)])
-def test_a_new_run_spares_files_unless_that_is_ruled_out(given, sampling):
-    assert RunSettings(given).data_fields()["sampling"] == sampling
 
 
 def test_an_index_with_disordered_excerpts_is_refused(tmp_path):

@@ -1,4 +1,4 @@
-"""The compressed file of a large shard has the same parts as the plain lines that older releases write."""
+"""The compressed file of a large shard has the same parts as its plain lines."""
 
 import itertools
 import random

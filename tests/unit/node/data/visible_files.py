@@ -2,7 +2,6 @@
 
 from email.message import EmailMessage
 
-from atoll.node.data.conversion.output import VERSION
 from atoll.node.data.conversion.store import convert, kind_of
 
 from .originals import zipped
@@ -10,11 +9,11 @@ from .originals import zipped
 SEPARATOR = b"From a@b Fri May  3 10:00:00 2024\n"
 
 
-def convert_as(folder, name, content, version=VERSION):
+def convert_as(folder, name, content):
     """Return the text and the losses of a file."""
     path = folder / name
     path.write_bytes(content if isinstance(content, bytes) else content.encode())
-    result = convert(path, kind_of(path), version)
+    result = convert(path, kind_of(path))
     return result.parts[""].read_text().removesuffix("\n"), result.losses
 
 
