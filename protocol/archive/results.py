@@ -10,6 +10,7 @@ from typing import Annotated
 import msgspec
 
 from atoll.protocol.base.errors import TransportError
+from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.messages import Natural, encode
 from atoll.protocol.wire.requests import ask, serve_requests
@@ -42,11 +43,26 @@ def validated_since(phase: Phase, outer_step: int) -> int:
         start = chain.start.head.outer_step
         if start >= outer_step:
             break
-        data = chain.data.get("val_path") or {key: chain.data[key] for key in chain.data if key not in _ORDER_OF_DATA}
+        data = _validation_data(chain)
         if before not in (None, data):
             since = start + 1
         before = data
     return since
+
+
+def _validation_data(chain: Manifest) -> tuple[object, bool]:
+    """Return what selects a chain's validation set, and whether today's reader gives that set.
+
+    An outdated ``[data]`` table can equal one of today and mean other samples, or differ and mean the same ones.
+    """
+    data, is_todays = chain.data, True
+    if chain.is_outdated:
+        from atoll.protocol.rules import history
+
+        is_todays = history.has_todays_order(data, chain.model)
+        if is_todays:
+            data = history.without_retired({"data": data})["data"]
+    return data.get("val_path") or {key: data[key] for key in data if key not in _ORDER_OF_DATA}, is_todays
 
 
 async def serve_results(

@@ -17,7 +17,7 @@ import msgspec
 from blake3 import blake3
 
 from atoll.protocol.base.errors import PeerMisbehaved, UsageError
-from atoll.protocol.base.printable import is_printable, is_too_new, repair_text
+from atoll.protocol.base.printable import is_printable, repair_text
 
 from .address import is_multiaddr
 from .anchor import SealedAnchor
@@ -129,11 +129,6 @@ def check_name(name: str) -> str:
     if not is_printable(name):
         raise UsageError("the name may have printable characters only; choose another one")
     return name
-
-
-def published_name(name: str) -> str:
-    """Return a name with "?" for each character that would make older peers drop the whole record."""
-    return "".join("?" if is_too_new(character) else character for character in name)
 
 
 def seal_record(record: Record, signer: Signer) -> bytes:

@@ -124,7 +124,7 @@ class PastRosters:
     def note(self, roster: Roster) -> None:
         """Remember the members of a committed roster, and in a robust run also their limits and turns."""
         self.members = roster.members
-        if not self._rules.robust:
+        if not self._manifest.ruleset.has_allowances:  # A stored chain can be robust without them.
             return
         self._note_contributors(roster)
         for member in roster.members:

@@ -31,13 +31,12 @@ async def download(run, work=None):
             joined = await stack.enter_async_context(joining)
             manifest, events = joined.phases.newest.manifest, EventLog(None)
             model, store = read_model_table(manifest.model), open_store(stack, folder, manifest.chains[0], events)
-            session = Session(
-                folder, run.manifest.run_id, manifest, model, None, None, signer, transport, store, events, run=joined
-            )
             follower = PhaseFollower(
                 joined.gossip, signer, disks, initial=lambda chain: spec_of(read_model_table(chain.model)).initial()
             )
-            session.steering = Steering(follower, transport, None)
+            settings = folder, run.manifest.run_id, manifest, model, None, None
+            steering = Steering(follower, transport, None)
+            session = Session(*settings, signer, transport, store, events, run=joined, steering=steering)
             if work is not None:
                 return await work(session)
             try:
