@@ -23,7 +23,6 @@ from .model_jobs.job import ModelJob, tail_of
 
 if TYPE_CHECKING:
     from atoll.protocol.rules.phases import Phase
-    from atoll.protocol.wire.transport import PeerId
 
     from .session import Session
 
@@ -71,8 +70,8 @@ def split_command(text: str) -> list[str]:
 class CheckpointCommand(ModelJob):
     """Runs the command of ``options`` on each model that is due. See :class:`ModelJob`."""
 
-    def __init__(self, session: Session, options: CommandOptions, bootstrap: Sequence[PeerId]) -> None:
-        super().__init__(session, FOLDER, bootstrap)
+    def __init__(self, session: Session, options: CommandOptions) -> None:
+        super().__init__(session, FOLDER)
         self._options = options
 
     def _is_time(self, outer_step: int, last: int) -> bool:

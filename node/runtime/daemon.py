@@ -187,7 +187,6 @@ async def run_observer(
             is_observer=True,
         )
         async with watch, start_session(opening) as session:
-            bootstrap = RunAddress.parse(options.address).peer_ids
             prompts = options.prompts if options.read_prompts is None else options.read_prompts(session.manifest)
             if prompts is not None:
                 try:
@@ -196,9 +195,9 @@ async def run_observer(
                     raise folder_error(session.folder, error) from None
             jobs: list[ModelJob] = []
             if on_checkpoint is not None:
-                jobs.append(CheckpointCommand(session, on_checkpoint, bootstrap))
+                jobs.append(CheckpointCommand(session, on_checkpoint))
             if publish is not None:
-                jobs.append(Publisher(session, publish, bootstrap))
+                jobs.append(Publisher(session, publish))
                 if options.log != "json":  # A server, which reads its observer's events, has said it already.
                     print(await aside(partial(describe_storage, session.manifest, publish.keep)), file=sys.stderr)
             with _logging_exit(session):

@@ -11,9 +11,13 @@ from atoll.node.models.export import EarlierData, Provenance
 from atoll.protocol.archive.restore_points import segments
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
+from atoll.protocol.rules.versions import RETIRED
 
-_INCIDENTAL = ("positions", "epoch_units", "mix_mb", "fill", "system_prompt")
-"""The keys of ``[data]`` that can change while the same data is trained in the same way."""
+_INCIDENTAL = (
+    *("positions", "epoch_units", "mix_mb", "fill", "system_prompt", "too_small"),
+    *(key.removeprefix("data.") for key in RETIRED if key.startswith("data.")),
+)
+"""The keys of ``[data]`` that can change while the same data is trained, as they do in an upgrade."""
 _OF_PROMPTS = ("chat_template", "system_prompt")
 
 
@@ -47,7 +51,7 @@ def with_data_history(provenance: Provenance, phase: Phase, outer_step: int) -> 
         for (before, last_step), (after, _) in itertools.pairwise(trained)
         if not _is_same(before.data, after.data)
     ]
-    return replace(provenance, data=data, inner=dict(manifest.inner), earlier_data=earlier)
+    return replace(provenance, data=data, protocol=manifest.protocol, inner=dict(manifest.inner), earlier_data=earlier)
 
 
 def _is_same(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:

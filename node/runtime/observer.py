@@ -22,7 +22,6 @@ from atoll.protocol.base.shutdown import aside, ending
 from atoll.protocol.base.vectors import Floats
 from atoll.protocol.pipeline.whole import StageState, WholeModel
 from atoll.protocol.rules.phases import Phase
-from atoll.protocol.wire.address import RunAddress
 
 from .auditing.duty import AuditDuty
 from .auditing.equipment import ObserverEquipment, default_threads
@@ -100,7 +99,7 @@ class _Observer(Participant):
         elif options.every and session.manifest.data != self._evaluated:
             self._evaluator = self._evaluated = None
             with self._waiting_for(Lack.DATA):
-                async with open_data(session, bootstrap, options.data_cache) as feed:
+                async with open_data(session, options.data_cache) as feed:
                     if feed is not None:
                         feed.on_fault = self._on_data_fault
                         await feed.prepare_validation()
@@ -139,7 +138,7 @@ class _Observer(Participant):
         if not due and not is_asked:
             return
         if not session.manifest.stage_manifests:  # This process may have seen no running phase.
-            await fetch_model_files(session, RunAddress.parse(options.address).peer_ids, options.timeout)
+            await fetch_model_files(session, session.bootstrap(), options.timeout)
         try:
             async with asyncio.timeout(FINAL_TIMEOUTS * session.manifest.round.silence):
                 whole = await base_model(session, phase)
@@ -176,9 +175,8 @@ class _Observer(Participant):
     async def _evaluate_after_stop(self, whole: WholeModel, losses: Losses, *, is_asked: bool) -> None:
         """Measure the last model of a stopped run if ``losses`` are awaited, and answer prompts if ``is_asked``."""
         session, options = self._session, self._options
-        bootstrap = session.bootstrap()
         try:
-            async with asyncio.timeout(LOSS_WITHIN), open_data(session, bootstrap, options.data_cache) as feed:
+            async with asyncio.timeout(LOSS_WITHIN), open_data(session, options.data_cache) as feed:
                 if feed is not None:
                     await feed.prepare_validation()
             evaluator = await self._start_evaluator()

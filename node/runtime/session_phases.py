@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import gc
 import math
-from collections.abc import AsyncIterator, Awaitable, Sequence
+from collections.abc import AsyncIterator, Awaitable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -27,7 +27,6 @@ from atoll.protocol.rules.phases import check_not_banned
 from atoll.protocol.rules.position import Position
 from atoll.protocol.storage.store import Store
 from atoll.protocol.wire.messages import Head
-from atoll.protocol.wire.transport import PeerId
 
 from .exporter import Exporter
 from .fetching.data_feed import DataFeed, open_feed
@@ -216,9 +215,7 @@ async def export_base(chain: Session, folder: Path, state: GlobalState) -> None:
 
 
 @contextlib.asynccontextmanager
-async def open_data(
-    session: Session, bootstrap: Sequence[PeerId], limit: int | None, *, is_quiet: bool = False
-) -> AsyncIterator[DataFeed | None]:
+async def open_data(session: Session, limit: int | None, *, is_quiet: bool = False) -> AsyncIterator[DataFeed | None]:
     """Like :func:`open_feed`, but download data that the organiser has changed since the user named a copy.
 
     ``session.data`` then no longer has that copy's paths. ``is_quiet`` is for a peer that does not wait for the data.
@@ -233,12 +230,12 @@ async def open_data(
             matching = partial(text.matching_list, data.path, data.files)
             if is_changed and not data.is_sharded and await aside(matching) is None:
                 raise DataError("the copy has other files")
-            feed = await stack.enter_async_context(open_feed(session, bootstrap, limit))
+            feed = await stack.enter_async_context(open_feed(session, limit))
         except DataError:
             if not is_changed:
                 raise
             message = "the organiser has changed the data, so it is downloaded instead of read from --data"
             session.event("warning", message=message)
             session.data = data.model_copy(update={"path": None, "val_path": None})
-            feed = await stack.enter_async_context(open_feed(session, bootstrap, limit))
+            feed = await stack.enter_async_context(open_feed(session, limit))
         yield feed

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
 from atoll.node.islands.trainer.lease_gate import Feed
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import ResourceError
-from atoll.protocol.wire.transport import PeerId
 
 from .fetching.data_feed import DataFeed
 from .session import Session
@@ -120,14 +119,12 @@ class DataKeeper:
         """The open data, with the paths to use."""
         self._feeding: asyncio.Task[None] | None = None
 
-    async def open(
-        self, session: Session, bootstrap: Sequence[PeerId], limit: int | None, *, is_quiet: bool = False
-    ) -> DataConfig:
+    async def open(self, session: Session, limit: int | None, *, is_quiet: bool = False) -> DataConfig:
         """Make ``session.data`` available with :func:`.session_phases.open_data`, and return it with its paths."""
         if self.opened is None or session.data != self._asked:
             await self.close()
             self._asked = session.data
-            self.feed = await self._stack.enter_async_context(open_data(session, bootstrap, limit, is_quiet=is_quiet))
+            self.feed = await self._stack.enter_async_context(open_data(session, limit, is_quiet=is_quiet))
             self._feeding = None if self.feed is None else asyncio.create_task(self.feed.run())
             self.opened = session.data
         return self.opened

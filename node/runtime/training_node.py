@@ -247,7 +247,7 @@ class TrainingNode(Participant):
         if index == 0:  # Only the first chain reads the data. It is shared for the whole run, without a chain's prefix.
             fetching = replace(chain, transport=whole.transport)
             with self._outlasting(Lack.DATA):
-                chain.data = await self._data.open(fetching, bootstrap, options.data_cache)
+                chain.data = await self._data.open(fetching, options.data_cache)
         else:
             await self._data.close()
         if (feed := self._data.feed) is not None:

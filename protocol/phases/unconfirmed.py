@@ -8,7 +8,7 @@ UNCONFIRMED_WEIGHTS = (
     "the run was stopped at the state that its server's pause claims. If atoll before 0.8.0 stopped it, and the server "
     "or a node may be dishonest, export again after `atoll run resume` or `atoll run rewind`"
 )
-"""The warning for whoever exports a run that its owner has stopped there. Older releases did not check the state."""
+"""The warning for whoever exports a run that its owner has stopped there. A stored stop may be unchecked."""
 UNCONFIRMED = "no peer has confirmed the newest state"
 """The reason of an owner's pause whose base is a placeholder. It is part of the specification."""
 

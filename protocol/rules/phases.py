@@ -33,8 +33,6 @@ _STATES: dict[Kind, PhaseState] = {"pause": "paused", "stop": "stopped"}
 
 FIXED = tuple(key for key, _ in marked(Manifest, Fixed))
 """The fields and tables that are the same in all phases. :func:`check_change` has the further rules."""
-GRANTERS_PROTOCOL = 5
-"""TEMPORARY"""
 UPGRADE_ADVICE = (
     "the run has the rules of an earlier atoll, and continues once its organiser has updated atoll and restarted "
     "`atoll host`, or has run `atoll run upgrade`"

@@ -31,7 +31,7 @@ def reading(tmp_path, body):
     session.folder.mkdir()
 
     async def whole():
-        async with open_feed(session, [], None) as feed:
+        async with open_feed(session, None) as feed:
             feeding = asyncio.create_task(feed.run())
             try:
                 equipment = NodeEquipment(session, SimpleNamespace(opened=session.data, feed=feed))

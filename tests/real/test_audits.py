@@ -40,11 +40,11 @@ def identity(here, name):
 
 def audited_swarm(here, auditor, **rules):
     audit = {"auditor": auditor, "remove": True}
-    rules = {"robust": True, "check": True, "quorum": 1, "inner_steps": 24} | rules
+    rules = {"robust": True, "quorum": 1, "inner_steps": 24} | rules
     data = rows_folder(here.folder / "text")
     # A look covers one fragment. In half of the usual model, honest work is too faint to serve as a witness.
     model = {"width": 64, "ffn": 192} if "fragments" in rules else {}
-    sections = {"model": model, "round": rules, "audit": audit, "access": {"steerable": True}}
+    sections = {"model": model, "round": rules, "audit": audit}
     return Swarm(here, small_manifest(data, rounds=1000, **sections))
 
 

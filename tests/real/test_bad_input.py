@@ -36,7 +36,7 @@ from atoll.protocol.wire.identity import Ed25519Signer, load_identity
 
 from ..support.slowness import scaled
 from . import leaks
-from .harness import LOOPBACK, MODEL, OWNER, Place, Swarm, place, small_manifest, text_folder
+from .harness import LEAVE, LOOPBACK, MODEL, OWNER, Place, Process, Swarm, place, small_manifest, text_folder
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 
@@ -148,7 +148,7 @@ WRONG: list[tuple[str, str, int, list[str]]] = [
     ("silence = ", "silence = nan  # ", MANIFEST, ["round.silence", "finite"]),
     ("quorum = 2", "quorum = 20", MANIFEST, ["quorum = 20", "max_group = 16"]),
     ("momentum = 0.6", "momentum = 0.5", MANIFEST, ["signature", "changed after signing"]),
-    ("protocol = 1", "protocol = 99", VERSION, ["version 99", "speaks 1", "update atoll"]),
+    ("protocol = 13", "protocol = 99", VERSION, ["version 99", "speaks 13", "update atoll"]),
     ("[round]", "[round", MANIFEST, ["not a TOML file"]),
 ]
 IN_THE_NODES_TABLES: list[tuple[str, str, int, list[str]]] = [
@@ -324,8 +324,13 @@ def test_standard_library_that_differs(world: World) -> None:
 
 @pytest.mark.long
 def test_text_that_nobody_here_has_named(world: World) -> None:
-    words = ["--data PATH", "not given"]
-    world.refused(DATA, words, *world.node(world.swarm.address, state="unnamed", data=None))
+    """The organiser can mend that by sharing the data, so the node waits."""
+    state = world.folder / "unnamed"
+    node = Process(world.here, "unnamed", world.node(world.swarm.address, state=state, data=None), state)
+    node.wait_for("rest", state="lacking data")
+    assert any("--data PATH" in event["message"] and "not given" in event["message"] for event in node.all("warning"))
+    node.signal(signal.SIGTERM)
+    assert node.ended(LEAVE) == 0
 
 
 @pytest.mark.long_after(1)

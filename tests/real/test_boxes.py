@@ -39,7 +39,7 @@ class Run:
             rounds=rounds,
             stages={"count": stages},
             round={"inner_steps": 20, "silence": silence(), "quorum": 1},
-            access={"steerable": True, **access},
+            access=access,
         ).sign(load_or_create_identity(self.key))
         (here.folder / "run.toml").write_text(self.manifest.to_toml())
         pinning.publish(DataConfig.from_table(self.manifest.data), here.folder / "run.files")

@@ -280,16 +280,19 @@ def test_a_killed_trainer_is_started_again(swarm: Swarm) -> None:
 
 
 @pytest.mark.long
-def test_a_node_whose_trainer_cannot_be_started_again_ends_and_says_so(swarm: Swarm) -> None:
+def test_a_node_whose_trainer_cannot_be_started_again_waits_and_says_so(swarm: Swarm) -> None:
     data = text_folder(swarm.here.folder / "text-of-g")
     victim = swarm.start("g", "--data", str(data))
     contributes(swarm, victim)
     shutil.rmtree(data)
     os.kill(victim.trainer(), signal.SIGKILL)
-    assert victim.ended(2 * START) == 5, victim.story()
-    (said,) = victim.err.read_text().splitlines()
-    assert said.startswith("atoll: error: the trainer was started 2 times in a row and failed again:")
-    assert victim.all("exit", code=5)
+    victim.wait_for("rest", 2 * START, state="blocked")
+    cause = "this peer cannot take part yet: the trainer was started 2 times in a row and failed again:"
+    assert any(event["message"].startswith(cause) for event in victim.all("warning")), victim.story()
+    text_folder(data)
+    contributes(swarm, victim)
+    victim.signal(signal.SIGTERM)
+    assert victim.ended(LEAVE) == 0
     agree(swarm)
 
 

@@ -56,18 +56,18 @@ def contributed(node, since, peer=None):
 
 
 @pytest.mark.parametrize(
-    ("device", "rules", "access"),
+    ("device", "rules"),
     [
-        pytest.param("cpu", {}, {}, marks=pytest.mark.long, id="cpu"),
-        pytest.param("cuda", {}, {"steerable": True}, marks=[pytest.mark.long, CARD], id="card"),
-        pytest.param("cuda", {"overlap": 5, "fragments": 2}, {}, marks=[pytest.mark.long, CARD], id="streaming"),
+        pytest.param("cpu", {}, marks=pytest.mark.long, id="cpu"),
+        pytest.param("cuda", {}, marks=[pytest.mark.long, CARD], id="card"),
+        pytest.param("cuda", {"overlap": 5, "fragments": 2}, marks=[pytest.mark.long, CARD], id="streaming"),
     ],
 )
-def test_a_paused_node_hands_in_its_work_and_comes_back(tmp_path, monkeypatch, device, rules, access):
+def test_a_paused_node_hands_in_its_work_and_comes_back(tmp_path, monkeypatch, device, rules):
     monkeypatch.chdir(cuda.ROOT)
     rules = {"inner_steps": 300, "silence": silence(), "quorum": 1} | rules
     with place(tmp_path) as here:
-        swarm = Swarm(here, small_manifest(text_folder(tmp_path / "text"), round=rules, access=access, rounds=10_000))
+        swarm = Swarm(here, small_manifest(text_folder(tmp_path / "text"), round=rules, rounds=10_000))
         other = swarm.start("other")
         with mock.patch.dict(os.environ, cuda.environment("bfloat16") if device == "cuda" else {}):
             node = swarm.start("node", "--device", device)

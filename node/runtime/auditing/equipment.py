@@ -101,10 +101,9 @@ class ObserverEquipment(Equipment):
     async def _open(self) -> DataConfig:
         options = self._options
         reading = replace(self._session, data=data_in_phase(self._session.manifest, options.data, options.val_data))
-        bootstrap = reading.bootstrap()
         try:
             async with asyncio.timeout(STALL):
-                return await self._data.open(reading, bootstrap, options.data_cache, is_quiet=True)
+                return await self._data.open(reading, options.data_cache, is_quiet=True)
         except TimeoutError:
             raise DataError(f"the run's data was not ready within {STALL:.0f} s") from None
 

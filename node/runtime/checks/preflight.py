@@ -22,13 +22,11 @@ LONGEST_WAIT = 60.0
 """The seconds for which a process waits for another that is compiling. That one may have been suspended."""
 
 
-def has_to_compile(
-    state: Path | None = None, parameters: int | None = None, *, manifest: Manifest | None = None
-) -> bool:
+def has_to_compile(state: Path | None = None, *, manifest: Manifest | None = None) -> bool:
     """Return whether :func:`prepare` must compile. That takes up to half a minute, once per machine and codec."""
     from atoll.protocol.codecs import kernels
 
-    names = _kernels_of(parameters, manifest)
+    names = _kernels_of(manifest)
     if not names:
         return False
     cache = _cache(state)
@@ -38,7 +36,7 @@ def has_to_compile(
         return True
 
 
-def prepare(state: Path | None = None, parameters: int | None = None, *, manifest: Manifest | None = None) -> None:
+def prepare(state: Path | None = None, *, manifest: Manifest | None = None) -> None:
     """Compile or load the kernels, run the self-test, and tune the memory allocator for chunk buffers.
 
     This takes seconds of CPU time when the cache is empty, so call it in a thread. Call it again for each phase of a
@@ -46,7 +44,6 @@ def prepare(state: Path | None = None, parameters: int | None = None, *, manifes
 
     Args:
         state: The state folder.
-        parameters: The size of the run's state, if only that is known. A small one needs only the numpy kernels.
         manifest: The run. Only the kernels that it uses are compiled, and without it all are.
 
     Raises:
@@ -58,7 +55,7 @@ def prepare(state: Path | None = None, parameters: int | None = None, *, manifes
 
     keep_freed_memory()
 
-    names = _kernels_of(parameters, manifest)
+    names = _kernels_of(manifest)
     if names:
         cache = _cache(state)
         if cache != kernels.cache_folder():
@@ -68,15 +65,13 @@ def prepare(state: Path | None = None, parameters: int | None = None, *, manifes
     self_test()
 
 
-def _kernels_of(parameters: int | None, manifest: Manifest | None) -> frozenset[str]:
+def _kernels_of(manifest: Manifest | None) -> frozenset[str]:
     from atoll.protocol.codecs import CODECS, kernels, kernels_of
 
-    if manifest is not None:
-        parameters = manifest.state.parameters
-    if parameters is not None and parameters <= SMALL_MODEL:
-        return frozenset()
     if manifest is None:
         return kernels.ALL
+    if manifest.state.parameters <= SMALL_MODEL:  # It needs only the numpy kernels.
+        return frozenset()
     names = kernels_of(manifest.codec.name)
     if manifest.stages.count > 1 and manifest.stages.activations in CODECS:
         names |= kernels_of(manifest.stages.activations)

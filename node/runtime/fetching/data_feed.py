@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 from pathlib import Path
 
@@ -15,7 +15,7 @@ from atoll.node.data.index import Index
 from atoll.node.data.mixing.advice import mixing_remedy
 from atoll.node.data.pinning import read_pinned
 from atoll.node.data.prefetch import Speed, parts_ahead
-from atoll.node.data.schedule import MANY_EPOCHS, MIXED, Part
+from atoll.node.data.schedule import MANY_EPOCHS, Part
 from atoll.node.data.shards import schedule_of
 from atoll.node.data.worker import Reply
 from atoll.node.hub.access import check_space
@@ -26,7 +26,6 @@ from atoll.protocol.base.shutdown import aside
 from atoll.protocol.base.units import human_bytes
 from atoll.protocol.rules.allotments import allotted_to
 from atoll.protocol.wire.cursor import Cursor
-from atoll.protocol.wire.transport import PeerId
 
 from ..session import Session
 from .audit_feed import AuditFeed
@@ -44,6 +43,8 @@ RUNWAY = 0.5
 """The share of a shard that is fetched ahead until the trainer's speed has been measured."""
 OUTAGE = 3600.0
 """Seconds of training for which a node stores data that comes from peers, in case they go down."""
+FEW_PARTS = 4
+"""The least size of a group for which a feed leaves time and room. A shard with more parts counts as a large file."""
 PLAN_EVERY = 0.5
 """Seconds between two looks for a shard to fetch."""
 MAX_RETRY_DELAY = 120.0
@@ -55,19 +56,18 @@ Spans = list[tuple[int, int]]
 
 
 @contextlib.asynccontextmanager
-async def open_feed(session: Session, bootstrap: Sequence[PeerId], limit: int | None) -> AsyncIterator[DataFeed | None]:
+async def open_feed(session: Session, limit: int | None) -> AsyncIterator[DataFeed | None]:
     """Make the run's data available in the state folder, and yield its feed, or None for data that is held in memory.
 
     Args:
         session: The node's session.
-        bootstrap: The peers of the run's address, which may share the data.
         limit: The size of the cache in bytes, or None for the default.
 
     Raises:
         DataError: The data is not available, or differs from the pinned data.
     """
     cache = ShardCache(session.folder / FOLDER, DEFAULT_LIMIT if limit is None else limit)
-    data, shared, feed = session.data, SharedData(session, bootstrap, cache), None
+    data, shared, feed = session.data, SharedData(session, cache), None
     async with contextlib.AsyncExitStack() as stack:
         stack.callback(shared.close)
         if data.is_sharded:
@@ -109,7 +109,7 @@ class DataFeed:
         self._members = self._index.members()
         self._sizes = self._index.sizes()
         self._schedule = schedule_of(session.data, self._index, session.model)
-        self._group_size = max(MIXED, *(source.group_size for source in self._schedule.sources))
+        self._group_size = max(FEW_PARTS, *(source.group_size for source in self._schedule.sources))
         self._interleavings = [source.interleaving for source in self._schedule.sources if source.interleaving]
         mixed = [interleaving.bytes_at_once(self._group_size) for interleaving in self._interleavings]
         self._bytes_at_once = max([*self._sizes, *mixed])
@@ -348,7 +348,7 @@ class DataFeed:
         if speed and isinstance(cursor, int) and self._session.data.source != "private":
             # With adjacent leases, every node needs each large file, as soon as the chain reaches it.
             later = parts_ahead(self._schedule, [(cursor, self._schedule.units)], self._leasing.per_second * seconds)
-            parts += [part for part in later if self._index.shards[part.shard].parts > MIXED]
+            parts += [part for part in later if self._index.shards[part.shard].parts > FEW_PARTS]
         spaces: dict[int, int] = {}
         room = self._cache.limit
         for at, part in enumerate(parts):

@@ -44,8 +44,8 @@ class SharedData:
     and its own copy once a bootstrap peer has offered the same data. Private data and Hub files are never served.
     """
 
-    def __init__(self, session: Session, bootstrap: Sequence[PeerId], cache: ShardCache) -> None:
-        self._session, self._given, self._cache = session, bootstrap, cache
+    def __init__(self, session: Session, cache: ShardCache) -> None:
+        self._session, self._cache = session, cache
         self._data, self._table = session.data, session.data.to_table()
         self._served: set[str] = set()
         self._avoid_until = -math.inf

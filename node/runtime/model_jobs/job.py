@@ -24,7 +24,6 @@ from atoll.protocol.base.shutdown import aside, ending, on_signals
 if TYPE_CHECKING:
     from atoll.protocol.pipeline.whole import WholeModel
     from atoll.protocol.rules.phases import Phase
-    from atoll.protocol.wire.transport import PeerId
 
     from ..session import Session
 
@@ -42,16 +41,14 @@ class ModelJob(ABC):
     Args:
         session: The observer's session.
         name: The job's option without its dashes, which also names its folder.
-        bootstrap: The peers of the run's address, which may be asked about the contributors.
     """
 
     needs_loss = False
     """Whether the observer evaluates each model of this job, for its card."""
 
-    def __init__(self, session: Session, name: str, bootstrap: Sequence[PeerId]) -> None:
+    def __init__(self, session: Session, name: str) -> None:
         self._session = session
         self._name = name
-        self._bootstrap = bootstrap
         self._folder = session.folder.absolute() / name
         self._weights = self._folder / "weights"
         self._offered = -1, 0

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -29,7 +28,6 @@ if TYPE_CHECKING:
     from atoll.protocol.pipeline.whole import WholeModel
     from atoll.protocol.rules.manifest import Manifest
     from atoll.protocol.rules.phases import Phase
-    from atoll.protocol.wire.transport import PeerId
 
     from ..session import Session
 
@@ -95,8 +93,8 @@ class Publisher(ModelJob):
 
     needs_loss = True
 
-    def __init__(self, session: Session, options: PublishOptions, bootstrap: Sequence[PeerId]) -> None:
-        super().__init__(session, "publish", bootstrap)
+    def __init__(self, session: Session, options: PublishOptions) -> None:
+        super().__init__(session, "publish")
         self._options = options
         self._state = resumed(session.folder, options)
         self._offered = self._state.outer_step, self._state.rewind

@@ -62,10 +62,10 @@ def test_a_broken_link_is_tried_again_without_peer_to_peer(tmp_path, monkeypatch
     assert (found.speed == 0) is always
 
 
-@pytest.mark.parametrize(("offered", "chosen", "steerable"), [(2, 1, True), (1, 2, True), (2, 1, False)])
-def test_a_node_trains_on_the_devices_that_were_arranged(tmp_path, monkeypatch, offered, chosen, steerable):
-    """In a steerable run, the choice comes only when the node has already been set up for the offered devices."""
-    manifest = small_manifest(text_folder(tmp_path / "text"), round={"quorum": 1}, access={"steerable": steerable})
+@pytest.mark.parametrize(("offered", "chosen"), [(2, 1), (1, 2)])
+def test_a_node_trains_on_the_devices_that_were_arranged(tmp_path, monkeypatch, offered, chosen):
+    """The choice comes only when the node has already been set up for the offered devices."""
+    manifest = small_manifest(text_folder(tmp_path / "text"), round={"quorum": 1})
     with place(tmp_path) as here:
         swarm = Swarm(here, manifest)
         at_startup(monkeypatch, tmp_path, ARRANGED.format(offered=["cpu"] * offered, chosen=("cpu",) * chosen))

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.long
 
 def test_two_nodes_divide_the_batch_and_a_third_stands_by_until_one_leaves(tmp_path):
     rules = {"nodes": 2, "max_group": 2, "inner_steps": 100, "silence": silence()}
-    manifest = small_manifest(text_folder(tmp_path / "text"), round=rules, access={"steerable": True}, rounds=10_000)
+    manifest = small_manifest(text_folder(tmp_path / "text"), round=rules, rounds=10_000)
     with place(tmp_path) as here:
         swarm = Swarm(here, manifest)
         first, second = swarm.start("first"), swarm.start("second")
@@ -43,7 +43,7 @@ def test_two_nodes_divide_the_batch_and_a_third_stands_by_until_one_leaves(tmp_p
 
 def test_a_node_that_stands_by_exits_when_the_run_has_finished(tmp_path):
     rules = {"nodes": 1, "max_group": 1, "quorum": 1, "by": "time", "every": 3.0, "grace": 0.0}
-    manifest = small_manifest(text_folder(tmp_path / "text"), round=rules, access={"steerable": True}, rounds=12)
+    manifest = small_manifest(text_folder(tmp_path / "text"), round=rules, rounds=12)
     with place(tmp_path) as here:
         swarm = Swarm(here, manifest)
         nodes = [swarm.start("first"), swarm.start("second")]
@@ -76,7 +76,6 @@ def test_a_lora_node_takes_over_the_batch_of_one_that_leaves(tmp_path, monkeypat
         model=model | {"lora_rank": 2},
         inner={"batch": 3},
         round=rules,
-        access={"steerable": True},
         rounds=10_000,
     ).sign(OWNER)
     publish(list(Tables.of(manifest.model_dump()).model.pins().values()), tmp_path / "run.files")

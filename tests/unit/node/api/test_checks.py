@@ -28,8 +28,6 @@ from tests.support.api_models import Net, WithCopy, loss_of
 
 from .specs import spec
 
-FOR_OLDER_NODES = {"access": {"steerable": False}, "state": {"exact": 0}}
-
 
 @pytest.fixture
 def create(tmp_path):
@@ -97,9 +95,8 @@ def test_a_model_that_no_longer_fits_is_an_error(new, message):
 
 def test_marks_decide_what_is_averaged(create):
     marks = {"averaged": "ema", "trained": ["net.fix*"], "local": ["own"]}
-    manifest = create(WithCopy(), **marks, settings=FOR_OLDER_NODES)
+    manifest = create(WithCopy(), **marks, settings={"state": {"exact": 0}})
     inventory = spec(manifest).inventory
-    assert manifest.protocol == 4
     assert {"net.fixed.weight", "net.embed.weight"} <= set(inventory.parameters)
     assert {"ema.0.weight", "ema.1.running_mean"} <= set(inventory.buffers)
     assert inventory.local == ("own",)
@@ -112,10 +109,6 @@ def test_marks_decide_what_is_averaged(create):
     model.ema[0] = nn.Linear(2, 2)
     with pytest.raises(ConfigError, match=r"ema\.0\.weight"):
         inventory.check(ModuleTensors(model).inventory())
-
-
-def test_a_run_without_new_fields_stays_open_to_released_versions(create):
-    assert create(Net(), settings=FOR_OLDER_NODES).protocol < 4
 
 
 @pytest.mark.parametrize(

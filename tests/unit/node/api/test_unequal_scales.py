@@ -20,7 +20,7 @@ from atoll.node.organiser.steering.changes import revise
 from atoll.node.planning.live.choices import choices
 from atoll.protocol.averaging.aggregators import aggregator
 from atoll.protocol.averaging.replica import Replica
-from atoll.protocol.base.errors import ConfigError, ManifestError, UsageError
+from atoll.protocol.base.errors import ConfigError, UsageError
 from atoll.protocol.codecs import CODECS, get_codec
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.wire.messages import Span
@@ -141,13 +141,6 @@ def test_a_model_of_many_small_tensors_is_still_compressed():
     assert 0 < exact < 0.01 * sum(map(math.prod, shapes.values()))
 
 
-def test_a_run_for_older_nodes_gives_that_up_only_for_buffers(create):
-    settings = {"access": {"steerable": False, "admit": "open"}}
-    assert create(nn.Linear(2, 2), settings=settings).protocol == 2
-    assert create(tabular(), settings=settings).state.exact == 26
-    assert create(tabular(), codec="float32", settings=settings).protocol == 2
-
-
 @pytest.mark.parametrize("codec", ["sparse", "lowrank"])
 def test_a_live_run_can_change_its_codec(create, codec):
     first = create(Normaliser())
@@ -155,12 +148,9 @@ def test_a_live_run_can_change_its_codec(create, codec):
     assert [layout.size(i) for i in range(layout.count) if layout.is_exact(i)] == [3, 9]
 
 
-def test_a_live_run_takes_int2_only_with_its_protocol(create):
+def test_a_live_run_takes_int2(create):
     first = create(Normaliser())
-    assert first.protocol < create(Normaliser(), codec="int2").protocol == 9
-    with pytest.raises(ManifestError, match="add protocol=9 to the change"):
-        revise(first, {"codec.name": "int2"})
-    revised = revise(first, {"codec.name": "int2", "protocol": 9})
+    revised = revise(first, {"codec.name": "int2"})
     assert (revised.codec.name, revised.outer, revised.state) == ("int2", first.outer, first.state)
 
 

@@ -276,7 +276,7 @@ def test_every_kind_of_answer_gets_twice_the_time_after_a_miss() -> None:
 @pytest.mark.parametrize(("packing", "is_hung"), [("single", False), ("best-fit", True)])
 def test_a_long_chat_after_short_ones_is_no_hang(packing, is_hung):
     child = Child()
-    child.dog.spread = watchdog.step_spread(1024, DataConfig(examples=True, packing=packing))
+    child.dog.spread = watchdog.step_spread(1024, DataConfig(packing=packing))
     child.writes, child.stepping, child.took = 1, 2.0, 2.0
     assert any(child.look() for _ in range(2 * 1024 // 32)) == is_hung
     assert any(child.look() for _ in range(int(FIRST_STEP_SLACK)))

@@ -30,7 +30,7 @@ def samples_of(tmp_path, monkeypatch, weights, lines=(1200, 1200)):
     files = [tmp_path / f"{name}.txt" for name in ALPHABETS]
     for file, alphabet, count in zip(files, ALPHABETS.values(), lines, strict=True):
         file.write_text("".join("".join(random.choice(list(alphabet), 49)) + "\n" for _ in range(count)))
-    fields = {"examples": True, "reader": 4, "sampling": 2, "val_tokens": 64, "weights": weights}
+    fields = {"val_tokens": 64, "weights": weights}
     config = DataConfig(**sharded_table(files) | fields)
     index, paths = open_index(config, ByteTokenizer(), context=CONTEXT)
     cache = ShardCache(tmp_path / "state")

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import math
 import shutil
+from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -17,16 +18,22 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, read_model_table
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.organiser.exports.saved_weights import read_weights
-from atoll.node.runtime import observer, peer_runner, training_node
-from atoll.node.runtime.model_follower import ModelFollower
+from atoll.node.runtime import life, observer, peer_runner, session_phases, training_node
 from atoll.node.runtime.options import NodeOptions
 from atoll.node.runtime.remote_weights import download_model
-from atoll.node.runtime.session import MANIFEST_FILE, Session, open_chains
+from atoll.node.runtime.session import MANIFEST_FILE, Session, Steering, open_chains
 from atoll.node.runtime.stages import stage_node
 from atoll.protocol.base.errors import CheckpointError, NetworkError
 from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.engine.peer import Peer
+from atoll.protocol.phases.disks import FolderDisks
+from atoll.protocol.phases.follower import PhaseFollower
+from atoll.protocol.phases.gossip import PhaseGossip
+from atoll.protocol.phases.log import PhaseLog
+from atoll.protocol.phases.offers import ask_offers
 from atoll.protocol.pipeline.network import chain_transports
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.phases import UPGRADE_ADVICE
 from atoll.protocol.rules.stages import model_digest
 from atoll.protocol.sim.network import SimNetwork
 from atoll.protocol.storage.store import Store
@@ -37,6 +44,7 @@ from atoll.protocol.wire.peer_records import Record, bucket_of, dht_key, seal_re
 
 from ....simulated.island import SimulatedIsland
 from ....simulated.lanes import SHAPE
+from .fake_peers import opening_peer
 
 ROUNDS = 4
 MODEL = {"width": 16, "layers": 2, "heads": 2, "kv_heads": 2, "ffn": 32, "context": 16}
@@ -97,21 +105,30 @@ class Run:
         async def program(transport):
             transport.listening, transport.seed_status, transport.is_relay_full = list, dict, False
             manifest, folder = self.manifest, self.folder / "follower"
+            signer, disks, events = (
+                FastSigner(transport.peer_id),
+                FolderDisks(folder),
+                EventLog(None, echo=self.events.append),
+            )
             with contextlib.closing(self.store(folder, manifest.chains[0])) as store:
-                return await work(
-                    Session(
+                async with PhaseGossip(transport, PhaseLog(manifest, signer), events=events.write) as gossip:
+                    follower = PhaseFollower(
+                        gossip, signer, disks, initial=lambda chain: spec_of(read_model_table(chain.model)).initial()
+                    )
+                    session = Session(
                         folder,
                         manifest.run_id,
                         manifest,
                         read_model_table(manifest.model),
                         None,
                         InnerConfig.from_table(manifest.inner),
-                        FastSigner(transport.peer_id),
+                        signer,
                         transport,
                         store,
-                        EventLog(None, echo=self.events.append),
+                        events,
+                        steering=Steering(follower, transport, None),
                     )
-                )
+                    return await work(session)
 
         return await self.network.host(name).run(program)
 
@@ -154,9 +171,10 @@ def run(manifest, tmp_path, monkeypatch):
     async def inline(function):
         return function()
 
-    for module in ("observer", "duties.divergence", "model_download", "training_node"):
+    for module in ("observer", "duties.divergence", "fetching.model_download", "training_node", "exporter"):
         monkeypatch.setattr(f"atoll.node.runtime.{module}.aside", inline)
-    monkeypatch.setattr(peer_runner, "on_signals", lambda stop: contextlib.nullcontext())
+    for module in (peer_runner, session_phases, training_node):
+        monkeypatch.setattr(module, "on_signals", lambda stop: contextlib.nullcontext())
     with contextlib.ExitStack() as stack:
         yield Run(manifest, tmp_path, stack)
 
@@ -318,25 +336,6 @@ def test_an_observer_scores_the_whole_model_and_reports_the_slowest_chain(run):
     assert set(reached.values()) == {ROUNDS}
 
 
-def test_the_released_way_to_observe_runs_its_tasks_and_its_final_work(run):
-    done = []
-
-    async def note(name):
-        done.append(name)
-
-    async def work(session):
-        async with open_chains(session, [], 30.0) as chains:
-            follower = ModelFollower(session, chains, lambda step: step == ROUNDS, lambda whole: note("model"))
-            await follower.observe(peer_runner.run_peer, note("task"), afterwards=lambda wait: note("final work"))
-
-    async def main():
-        run.train()
-        await run.follow("observer", work)
-
-    run.network.run(main(), limit=600)
-    assert done == ["task", "model", "final work"]
-
-
 def test_state_folders_give_the_newest_model(run, capsys):
     run.finish()
     run.stack.close()
@@ -393,19 +392,20 @@ def test_a_stage_gets_the_trainer_options_and_starts_again_when_its_trainer_is_l
     async def check(options, manifest, store, log, held):
         checked.append((options.skip_check, store.run_id))
 
-    async def run_peer(chain, island, watch, *, export, **arguments):
-        assert export == chain.folder / "stage-1" / "checkpoints"
+    async def run_peer(chain, island, options):
+        assert options.export == chain.folder / "stage-1" / "checkpoints"
         if len(started) == 1:
             raise TrainerLost("it was killed")
 
     monkeypatch.setattr(stage_node, "StageProcess", Trainer)
+    monkeypatch.setattr(training_node, "open_peer", opening_peer(run_peer))
     monkeypatch.setattr(training_node, "check_resources", check)
     monkeypatch.setattr(training_node, "prepare", lambda *_, **__: None)
     address = RunAddress(run.manifest.run_id, [f"/ip4/127.0.0.1/tcp/9/p2p/{Ed25519Signer.generate().peer_id}"])
     options = NodeOptions(str(address), run.folder, stage=1, compile=True, device_memory=2**31)
 
     def work(session):
-        return stage_node.StageNode(session, options, "node", None, run_peer=run_peer).run()
+        return life.live(session, stage_node.StageNode(session, options, "node"))
 
     run.network.run(run.follow("node", work), limit=600)
     assert started == [(1, True, 2**31, started[0][3])] * 2
@@ -414,3 +414,68 @@ def test_a_stage_gets_the_trainer_options_and_starts_again_when_its_trainer_is_l
         (event["event"], event.get("stage")) for event in run.events if event["event"] not in ("state", "preparing")
     ]
     assert told == [("stage", 1), ("trainer", 1), ("start", None), ("stage", 1), ("trainer", 1)]
+
+
+def outdate(run):
+    """Give a run that has not started the rules of protocol 3, in which it could not be steered."""
+    tables = run.manifest.model_dump() | {"protocol": 3}
+    tables["round"]["reclaim"] = False
+    run.manifest = Manifest.from_dict(tables)
+
+
+def node_of(run, session):
+    """Return a node that fails if it checks the machine for a trainer, which comes before it opens the data."""
+    address = RunAddress(run.manifest.run_id, [f"/ip4/127.0.0.1/tcp/9/p2p/{Ed25519Signer.generate().peer_id}"])
+    kind = stage_node.StageNode if run.manifest.stage_manifests else training_node.TrainingNode
+    node = kind(session, NodeOptions(str(address), run.folder), "node")
+    node.attempt = lambda: pytest.fail("the node wants to train")
+    return node
+
+
+def test_a_node_exports_the_result_of_an_outdated_run_that_has_finished_and_exits(run):
+    outdate(run)
+
+    async def main():
+        run.train()
+        await run.reach(ROUNDS)
+        await asyncio.sleep(15)
+        await run.follow("node", lambda session: life.live(session, node_of(run, session)))
+
+    run.network.run(main(), limit=600)
+    (exported,) = [event for event in run.events if event["event"] == "checkpoint"]
+    assert exported["outer_step"] == ROUNDS
+    assert Path(exported["path"]).parent == run.folder / "follower" / run.manifest.chains[0].subfolder / "checkpoints"
+    assert [event["state"] for event in run.events if event["event"] == "state"][-1] == "finished"
+
+
+def test_a_node_of_an_outdated_run_serves_the_chain_that_its_folder_has_and_counts_as_paused(run):
+    outdate(run)
+    last = run.manifest.chains[-1]
+
+    async def work(session):
+        living = asyncio.create_task(life.live(session, node_of(run, session)))
+        await asyncio.sleep(60)
+        assert not living.done()
+        offers = await run.network.host("owner").run(
+            lambda transport: ask_offers(transport, session.transport.peer_id, last.run_id, 5.0)
+        )
+        living.cancel()
+        await asyncio.gather(living, return_exceptions=True)
+        return offers[-1]
+
+    async def main():
+        run.train()
+        await run.reach(2)
+        for peer in run.peers.values():
+            peer.stop()
+        await asyncio.sleep(200)
+        run.stack.close()
+        shutil.copytree(run.nodes / f"node-{last.index}", run.folder / "follower")
+        return await run.follow("node", work)
+
+    base = run.network.run(main(), limit=600)
+    step = max(run.states[-1])
+    assert (base.head.outer_step, base.digest) == (step, run.states[-1][step][1])
+    assert [event["message"] for event in run.events if event["event"] == "warning"] == [UPGRADE_ADVICE]
+    assert {event["state"] for event in run.events if event["event"] in ("state", "progress")} == {"paused"}
+    assert {event["outer_step"] for event in run.events if event["event"] == "progress"} == {step}

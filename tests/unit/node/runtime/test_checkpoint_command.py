@@ -32,13 +32,13 @@ ROOT = Path(__file__).parents[4]
 
 @pytest.fixture(scope="module")
 def manifest(small_corpus):
-    return new_manifest(data=small_corpus, model=MODEL, batch=4, rounds=25, access={"steerable": True})
+    return new_manifest(data=small_corpus, model=MODEL, batch=4, rounds=25)
 
 
 class Observer(ObserverSession):
     def follow(self, text, steps, *, timeout=None, meanwhile=lambda: None):
         async def main():
-            command = CheckpointCommand(self, CommandOptions(split_command(text), 10, timeout), [])
+            command = CheckpointCommand(self, CommandOptions(split_command(text), 10, timeout))
             for step in steps:
                 if command.is_due(step):
                     command.offer(self.model(step))
@@ -114,7 +114,7 @@ def test_the_command_does_not_outlive_an_observer_that_is_killed(tmp_path):
     script = f"""if True:
         import asyncio, pathlib, sys, types
         from {checkpoint_command.__name__} import CheckpointCommand, CommandOptions
-        command = CheckpointCommand(types.SimpleNamespace(folder=pathlib.Path(sys.argv[1])), CommandOptions([]), [])
+        command = CheckpointCommand(types.SimpleNamespace(folder=pathlib.Path(sys.argv[1])), CommandOptions([]))
         asyncio.run(command._call("command", ["sh", "-c", "echo $$; kill -9 $PPID; exec sleep 600"]))
     """
     assert subprocess.run([sys.executable, "-c", script, tmp_path], check=False).returncode == -9

@@ -1,6 +1,7 @@
 """A node fetches data before it is needed, and serves only what the organiser shares."""
 
 import asyncio
+import contextlib
 import gzip
 import hashlib
 import random
@@ -48,9 +49,7 @@ def small_shards(monkeypatch):
 
 @pytest.mark.slow_after(1)
 @pytest.mark.usefixtures("small_shards")
-@pytest.mark.parametrize(
-    ("options", "is_allotted"), [((), True), (("--protocol", "3"), False), (("--set", "data.epoch_units=0"), False)]
-)
+@pytest.mark.parametrize(("options", "is_allotted"), [((), True), (("--set", "data.epoch_units=0"), False)])
 def test_new_runs_with_many_shards_have_allotments(tmp_path, options, is_allotted):
     assert bool(signed(tmp_path, *options).data.get("epoch_units")) == is_allotted
 
@@ -63,7 +62,7 @@ def test_a_node_is_warned_once_when_it_repeats_its_private_data_too_often(tmp_pa
     node.session.data = node.session.data.model_copy(update={"path": str(put(tmp_path / "own", {"a.txt": TEXT * 9}))})
 
     async def warnings_after_epochs():
-        async with open_feed(node.session, [], None) as feed:
+        async with open_feed(node.session, None) as feed:
             for _ in range(6):
                 feed.assign([(0, feed._schedule.units)])
                 yield sum("more than 4 times" in event.get("message", "") for event in node.events)
@@ -107,7 +106,7 @@ def test_a_full_cache_keeps_the_files_that_take_turns(tmp_path, monkeypatch):
     monkeypatch.setattr(data_feed, "DEFAULT_LIMIT", 1)  # A node with the default cache is warned too.
 
     async def main():
-        async with asyncio.timeout(120), open_feed(node.session, [], 1) as feed:
+        async with asyncio.timeout(120), open_feed(node.session, 1) as feed:
             task = asyncio.create_task(feed.run())
             for unit in range(0, feed._schedule.units, feed._schedule.units // 20):
                 while not feed.ready([(unit, 1)], 1):  # noqa: ASYNC110
@@ -148,11 +147,11 @@ def served(tmp_path, monkeypatch, offering, **changes):
         session = SimpleNamespace(
             data=data.model_copy(update=changes),
             transport=SimpleNamespace(contacts=lambda: ["bootstrap", "node"]),
-            bootstrap=list,
+            bootstrap=lambda: ["bootstrap"],
             files=SimpleNamespace(add=lambda digest, path, *_: files.update({digest: path})),
             event=None,
         )
-        task = asyncio.create_task(SharedData(session, ["bootstrap"], cache).pass_on())
+        task = asyncio.create_task(SharedData(session, cache).pass_on())
         await asyncio.wait([task], timeout=0.3 if offering == ["node"] else 30)
         task.cancel()
 
@@ -191,9 +190,11 @@ def test_pieces_come_from_other_nodes_while_the_bootstrap_peer_is_down(tmp_path)
     async def download(transport, others):
         transport.contacts = lambda: [hosts[name].peer_id for name in others]
         data, files = DataConfig(source="files"), FileServer(transport, bool)
-        session = SimpleNamespace(data=data, transport=transport, files=files, bootstrap=list, event=lambda *_, **__: 0)
+        session = SimpleNamespace(
+            data=data, transport=transport, files=files, bootstrap=bootstrap.copy, event=lambda *_, **__: 0
+        )
         cache, times = ShardCache(tmp_path / transport.peer_id), [transport.now()]
-        shared = SharedData(session, bootstrap, cache)
+        shared = SharedData(session, cache)
         await files.start()
         for digest, content in pieces.items():
             await shared.get("a.txt", digest, 3)
@@ -232,7 +233,8 @@ def test_a_session_knows_the_cursor_once_its_peer_has_a_state():
         async with session.attending(peer):
             pass
 
-    session, peer = Session(*[None] * 10), Newcomer()
+    steering = SimpleNamespace(follower=SimpleNamespace(attending=lambda peer: contextlib.nullcontext()))
+    session, peer = Session(*[None] * 10, steering=steering), Newcomer()
     asyncio.run(attend(peer))
     assert session.cursor() is None
     peer.replica = SimpleNamespace(position=SimpleNamespace(cursor=7))

@@ -26,7 +26,7 @@ def feed_of(folder, weights):
     cache = ShardCache(folder)
     cache.set_index(Index(1, files, shards, sources=["large", "small"]).encode())
     session = Mock(
-        data=DataConfig(source="files", examples=True, reader=4, sampling=2, weights=weights),
+        data=DataConfig(source="files", weights=weights),
         model=SimpleNamespace(context=1024, seed=0, tokenizer_hash=None),
     )
     session.store.seen.height = 0

@@ -59,7 +59,7 @@ OWN_MISTAKES = [ResourceError("memory"), ConfigError("--encode"), DataError("ano
 
 @pytest.fixture(scope="module")
 def first(small_corpus):
-    return new_manifest(data=small_corpus, model=MODEL, optimizer="muon", access={"steerable": True}).sign(OWNER)
+    return new_manifest(data=small_corpus, model=MODEL, optimizer="muon").sign(OWNER)
 
 
 def transition(phase, kind, **tables):
@@ -307,7 +307,7 @@ def test_the_data_of_a_later_phase_is_pinned_and_never_read_from_a_path_that_it_
         data_in({"files": ""}, None)
 
 
-def test_the_folder_of_another_steerable_run_is_refused_even_without_its_first_store(first, tmp_path):
+def test_the_folder_of_another_run_is_refused_even_without_its_first_store(first, tmp_path):
     (tmp_path / MANIFEST_FILE).write_text(first.to_toml())
     with pytest.raises(StateError, match="belongs to another run"):
         _kept_manifest(tmp_path, bytes(32))

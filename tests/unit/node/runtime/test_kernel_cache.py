@@ -54,13 +54,6 @@ def test_a_run_compiles_only_its_codec_and_a_later_phase_adds_its_own(compiled):
     assert second == first | kernels.family("int2")
 
 
-@pytest.mark.parametrize(("parameters", "expected"), [(270_816, []), (1_000_000, [kernels.ALL])])
-def test_the_released_argument_still_gives_the_size(compiled, parameters, expected):
-    assert preflight.has_to_compile(None, parameters) == bool(expected)
-    preflight.prepare(parameters=parameters)
-    assert compiled == expected
-
-
 def test_stages_also_compile_the_codec_of_their_activations(compiled):
     preflight.prepare(manifest=run(codec="int2", stages=2))
     assert {"int2_encode", "int8_encode"} <= compiled[0]

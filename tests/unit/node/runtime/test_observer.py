@@ -14,7 +14,7 @@ import pytest
 from atoll.node.monitor.divergence import DivergenceDetector
 from atoll.node.runtime import model_follower, observer, obstacles
 from atoll.node.runtime.model_follower import ModelFollower
-from atoll.node.runtime.session_phases import SessionPhases
+from atoll.node.runtime.participant import Situation
 from atoll.protocol.base.errors import DataUnavailable, ModelUnavailable, UsageError
 from atoll.protocol.pipeline.whole import WholeModel
 from atoll.protocol.rules.position import Position
@@ -100,12 +100,11 @@ def test_an_observer_waits_for_a_setting_the_model_and_the_data_in_turn(monkeypa
         events.append({"state": "working"})
 
     events = []
-    one_phase = SessionPhases(SimpleNamespace(steering=None))
+    one_phase = SimpleNamespace(enter_newest=lambda: asyncio.sleep(0, Situation.READY), until_changed=lambda step: step)
     replaced = {
         "check_helping": failing_once(UsageError("no helpers")),
         "open_chains": failing_once(ModelUnavailable("gated")),
         "open_data": failing_once(DataUnavailable("deleted")),
-        "RunAddress": SimpleNamespace(parse=lambda text: SimpleNamespace(peer_ids=[])),
         "prepare": lambda *_, **__: None,
         "score_phase": note,
     }
@@ -116,10 +115,9 @@ def test_an_observer_waits_for_a_setting_the_model_and_the_data_in_turn(monkeypa
     monkeypatch.setattr(obstacles, "RETRY_DELAY", 0.001)
     admission = SimpleNamespace(check=lambda: None)
     session: Any = SimpleNamespace(
-        manifest=SimpleNamespace(data={}, phase=1),
+        manifest=SimpleNamespace(data={}, phase=1, chains=[None]),
         data=None,
-        steering=object(),
-        phases=None,
+        phases=SimpleNamespace(has_ended=lambda chain: False),
         bootstrap=list,
         folder=None,
         store=SimpleNamespace(seen=GENESIS),

@@ -60,7 +60,7 @@ def observer(small_corpus, tmp_path, monkeypatch):
         """Start an observer, and show it outer steps that are half an hour apart."""
 
         async def main():
-            job = Publisher(session, PublishOptions(NAME, HOUR, keep, is_private, license), [])
+            job = Publisher(session, PublishOptions(NAME, HOUR, keep, is_private, license))
             for step in steps:
                 clock[0] += HOUR / 2
                 if job.is_due(step):
@@ -72,7 +72,7 @@ def observer(small_corpus, tmp_path, monkeypatch):
 
     clock = [1e9]
     monkeypatch.setattr(publisher, "time", type("Clock", (), {"time": lambda: clock[0]}))
-    manifest = new_manifest(data=small_corpus, model=MODEL, batch=4, rounds=9, access={"steerable": True})
+    manifest = new_manifest(data=small_corpus, model=MODEL, batch=4, rounds=9)
     session = ObserverSession(manifest, tmp_path)
     session.follow = follow
     return session
@@ -229,7 +229,7 @@ def test_an_upload_has_the_loss_of_its_own_step(hub, observer, monkeypatch, step
     monkeypatch.setattr("atoll.node.runtime.contributors.ask_results", AsyncMock(return_value=on_server))
     observer.chains = [None]
     options = SimpleNamespace(address="", timeout=1.0, every=100, data_cache=None, name="", device="cpu", threads=1)
-    job = Publisher(observer, PublishOptions(NAME, HOUR, 1), [])
+    job = Publisher(observer, PublishOptions(NAME, HOUR, 1))
     asyncio.run(observing.observe(observer, options, job))
     assert f"5 (outer step 0) | 1.25 (outer step {step})" in hub.models[NAME]["README.md"].decode()
     assert f"0.75 (outer step {step})" in hub.models[NAME]["README.md"].decode()

@@ -69,7 +69,7 @@ def reasons_at(node, monkeypatch, when):
         pytest.param(",".join(f"{hour:02}:{m}0-{hour:02}:{m}1" for hour in range(24) for m in (0, 3)), 48, id="long"),
     ],
 )
-def test_released_hours_keep_their_minutes(text, count):
+def test_hours_of_the_day_cover_their_minutes(text, count):
     hours = read_node_hours(text)
     assert sum(hours.includes(0, *divmod(minute, 60)) for minute in range(1440)) == count
 

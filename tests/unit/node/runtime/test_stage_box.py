@@ -27,7 +27,7 @@ from atoll.protocol.wire.ticket import LATEST, Invitation
 from tests.simulated.lanes import staged_manifest
 
 KEY = Ed25519Signer.from_seed(bytes(32))
-MANIFEST = staged_manifest(4, protocol=4)
+MANIFEST = staged_manifest(4)
 ADDRESS = RunAddress(MANIFEST.run_id, [f"/ip4/127.0.0.1/tcp/9/p2p/{KEY.peer_id}"])
 STARTED = Logged({"event": "start"})
 
