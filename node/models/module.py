@@ -75,11 +75,6 @@ class Inventory(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
     """For each frozen parameter that peers load by themselves, what it has to look like."""
 
     @property
-    def needs_protocol_4(self) -> bool:
-        """Whether the inventory has fields that earlier versions refuse."""
-        return bool(self.local or self.marked or self.fingerprints)
-
-    @property
     def averaged(self) -> Shapes:
         """The tensors of the flat vector, in order."""
         return self.parameters | self.buffers

@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     from .network import Network
 
 _EXPERT_FAMILIES = ("mixtral", "qwen2_moe", "qwen3_moe", "olmoe", "granitemoe", "gpt_oss")
-_PROTOCOL_3_FAMILIES = ("llama", "mistral", "qwen2", "qwen3", "smollm3", "olmo2", "phi3")
-FAMILIES = (*_PROTOCOL_3_FAMILIES, "gemma", "gemma2", "gemma3_text", "gemma3", *_EXPERT_FAMILIES)
+_LLAMA_FAMILIES = ("llama", "mistral", "qwen2", "qwen3", "smollm3", "olmo2", "phi3")
+FAMILIES = (*_LLAMA_FAMILIES, "gemma", "gemma2", "gemma3_text", "gemma3", *_EXPERT_FAMILIES)
 """The ``model_type`` values of the Hugging Face architectures that can be cut. Only the hidden state passes from one
 of their blocks to the next."""
 HF_EMBEDDING, HF_NORM, HF_HEAD = "model.embed_tokens.weight", "model.norm.weight", "lm_head.weight"
@@ -100,11 +100,9 @@ def check_family(config: HFModelConfig) -> None:
         raise ManifestError("gemma3 with stages needs multimodal = true in [model]")
 
 
-def beyond_protocol_3(config: HFModelConfig) -> str | None:
-    """Return what keeps nodes of protocol 3 from computing the stages of a model, or None if nothing does."""
-    if config.lora_rank is not None:
-        return "LoRA"
-    return None if (family := _family(config)) in _PROTOCOL_3_FAMILIES else f"the architecture {family!r}"
+def needs_layer_pins(config: HFModelConfig) -> bool:
+    """Return whether a model's stages must be pinned by layer, because its weights cannot be pinned by stage."""
+    return config.lora_rank is not None or _family(config) not in _LLAMA_FAMILIES
 
 
 def _family(config: HFModelConfig) -> str:
@@ -295,3 +293,7 @@ class StagedSpec(ModelSpec):
             else:  # A bottleneck starts by passing on the first values of the hidden state unchanged.
                 values[:] = np.eye(*tensor.shape, dtype=np.float32)
         return out
+
+
+def beyond_protocol_3(config: HFModelConfig) -> bool | None:  # TEMPORARY
+    return needs_layer_pins(config) or None

@@ -92,7 +92,7 @@ def check_health(state: Path, max_age: float, *, as_json: bool) -> int:
     newest = last_event(path, ["state", "progress"])
     phase = last_event(path, ["phase"])
     rest = last_event(path, ["rest", "looking"])
-    is_paused = phase.get("state") == "paused" or bool(rest.get("state"))
+    is_paused = "paused" in (phase.get("state"), newest.get("state")) or bool(rest.get("state"))
     is_finished = not is_paused and (newest.get("state") == "finished" or phase.get("state") == "stopped")
     over = is_finished or is_paused
     # After the run, the log may hold days of progress events, which are not worth searching.

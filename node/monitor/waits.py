@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from atoll.protocol.base.units import format_duration
+from atoll.protocol.rules.phases import UPGRADE_ADVICE
 
 from .transfers import DOWNLOADS
 
@@ -138,6 +139,8 @@ class Waits:
         reason = str(event.get("reason") or "")
         if reason.startswith("for "):  # Such as "for a round".
             reason = "" if reason == "for a round" else f"it waits {reason}"
+        if state == "paused" and reason == UPGRADE_ADVICE:
+            doing, reason = reason, ""
         self._begin(f"{doing} ({reason})" if doing and reason else doing)
         self._is_training = state == "training"
 

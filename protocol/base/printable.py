@@ -52,10 +52,7 @@ def is_printable(text: str) -> bool:
 
 
 def is_too_new(character: str) -> bool:
-    """Return whether a printable character is missing from Unicode 14.
-
-    Releases up to 0.7.0 refuse a name with such a character if their Python does not know it.
-    """
+    """Return whether a printable character is missing from Unicode 14, so that Pythons disagree about it."""
     if _AFTER_UNICODE_14.match(character):
         return True
     return is_printable(character) and not character.isprintable()

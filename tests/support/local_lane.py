@@ -27,7 +27,7 @@ class LocalLane:
         spec = spec_of(config)
         specs = [spec.stage(index) for index in range(spec.count)]
         sizes = inner.batch, micro_batch, config.context, spec.width, spec.vocabulary
-        shape = self.shape = StepShape(*sizes, allows_positions=True, sums=spec.sums)
+        shape = self.shape = StepShape(*sizes, sums=spec.sums)
         self.repeats = 0
         self.weights = spec.initial()
         hosts = np.split(self.weights, np.cumsum([one.parameters for one in specs])[:-1])

@@ -23,8 +23,7 @@ def slow_down(path: str, unit_seconds: float) -> None:
 
     diary = open(path, "a", buffering=1)  # noqa: SIM115
     real_step = Learner.step
-    idle_name = "record_idle" if hasattr(Worker, "record_idle") else "rest"  # The second is the name up to 0.7.0.
-    real_rest = getattr(Worker, idle_name)
+    real_rest = Worker.record_idle
     real_freeze = Worker.freeze
 
     def note(word: str, value: object = None) -> None:
@@ -54,7 +53,7 @@ def slow_down(path: str, unit_seconds: float) -> None:
         note("snapshot")
         real_freeze(worker, message)
 
-    for owner, name, method in ((Learner, "step", step), (Worker, idle_name, rest), (Worker, "freeze", freeze)):
+    for owner, name, method in ((Learner, "step", step), (Worker, "record_idle", rest), (Worker, "freeze", freeze)):
         setattr(owner, name, method)
     note("source", atoll.__file__)
 

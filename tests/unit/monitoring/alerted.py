@@ -17,9 +17,7 @@ STEERED = replace(
     RUN,
     outer_steps=100_000,
     quorum=3,
-    is_steerable=True,
     lower_rate="inner.lr=0.01",
-    removal="atoll run ban ADDRESS --key owner.key",
     export="atoll export ADDRESS -o my-model",
 )
 NODES = [peer(number, divergence="") for number in range(4)]

@@ -14,7 +14,7 @@ FIGURES = "at outer step 11, its update does not show the samples that it states
 
 
 def auditable(**changes):
-    return manifest(round={"robust": True, "check": True}).replace(protocol=10, access={"steerable": True}, **changes)
+    return manifest(round={"robust": True, "allowance": 1}).replace(**changes)
 
 
 def named(peer, **fields):

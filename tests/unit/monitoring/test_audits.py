@@ -191,9 +191,6 @@ def test_a_new_auditor_does_not_inherit_the_last_ones_report():
     ("signed", "words"),
     [
         (auditable(), "can appoint an auditor with `atoll run audit ADDRESS"),
-        (auditable(round={"check": False}), "because it has no checks of its averages."),
-        (auditable().replace(protocol=9), "because it has protocol 9."),
-        (auditable().replace(access={"steerable": False}), "because it has access.steerable = false."),
         (manifest(), "because it has no robust merging."),
     ],
 )

@@ -80,13 +80,6 @@ def test_a_heavier_fork_takes_back_credit_and_a_lighter_one_is_ignored(board):
     assert credits() == {peer_id(0): 400, peer_id(1): 200, peer_id(2): 200}
 
 
-def test_released_nodes_are_shown_from_their_records(board):
-    board.apply(Update([peer(0, device=None, outer_step=4, weight=900, tokens=400, reachable=False)]))
-    view = board.view()
-    assert (view["outer_step"], view["tokens"]) == (4, 900)
-    assert (view["peers"][0]["tokens"], view["peers"][0]["connection"]) == (400, "outbound only")
-
-
 def test_a_peer_is_shown_as_relayed_only_if_it_cannot_be_dialled(board):
     board.apply(Update([peer(0, reachable=False, is_relayed=True), peer(1, reachable=True, is_relayed=True)]))
     shown = {row["peer"]: row["connection"] for row in board.view()["peers"]}
@@ -319,7 +312,7 @@ def test_a_minority_cannot_use_up_the_names_of_metrics(board):
 
 
 def test_liars_free_riders_and_banned_peers_are_marked(board):
-    run = replace(RUN, removal="atoll run ban ADDRESS", banned=(peer_id(2),))
+    run = replace(RUN, banned=(peer_id(2),))
     commits = [replace(commit(height, (0, 1, 2, 3)), idle={peer_id(1): "zero"}) for height in range(1, 9)]
     lies = [LieRow(peer_id(number), "0" * 64, 0, 0, 4, 3) for number in (0, 2)]
     board.apply(Update(PEERS, [commits], run=run, lies=lies))
@@ -327,9 +320,9 @@ def test_liars_free_riders_and_banned_peers_are_marked(board):
     marks = {row["peer"]: row["marks"] for row in view["leaderboard"]}
     assert [marks[peer_id(number)] for number in range(4)] == [["liar"], ["free rider"], ["liar", "banned"], []]
     assert [(row["name"], row["kind"], row["command"]) for row in view["suspects"]] == [
-        ("node-0", "liar", f"atoll run ban ADDRESS {peer_id(0)}"),
+        ("node-0", "liar", f"atoll run ban ADDRESS --key owner.key {peer_id(0)}"),
         ("", "liar", None),
-        ("node-1", "free rider", f"atoll run ban ADDRESS {peer_id(1)}"),
+        ("node-1", "free rider", f"atoll run ban ADDRESS --key owner.key {peer_id(1)}"),
     ]
     board.apply(Update(PEERS, [[commit(height, (0, 1)) for height in range(9, 20)]]))
     assert board.view()["suspects"] == []

@@ -40,10 +40,10 @@ def test_the_verdict_waits_for_the_last_drift_and_warns_of_a_high_one(drift):
 @pytest.mark.parametrize(
     ("model", "data", "stages", "remedy"),
     [
-        ({"lora_rank": 8}, {"examples": True, "rehearsal": 0.25}, [], "a higher --rehearse, or fewer --epochs"),
-        ({"lora_rank": 8}, {"examples": True}, [], "--rehearse 0.25"),
-        ({}, {"examples": True}, [], "--lora and --rehearse 0.25"),
-        ({"lora_rank": 8}, {"examples": True}, [0, 1], "--rehearse 0.25, and without --stages"),
+        ({"lora_rank": 8}, {"source": "files", "rehearsal": 0.25}, [], "a higher --rehearse, or fewer --epochs"),
+        ({"lora_rank": 8}, {"source": "files"}, [], "--rehearse 0.25"),
+        ({}, {"source": "files"}, [], "--lora and --rehearse 0.25"),
+        ({"lora_rank": 8}, {"source": "files"}, [0, 1], "--rehearse 0.25, and without --stages"),
         ({}, {}, [], "--lora or fewer --epochs"),
         ({"lora_rank": 8}, {}, [], "fewer --epochs"),
     ],

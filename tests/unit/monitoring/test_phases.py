@@ -3,7 +3,6 @@
 import json
 import sqlite3
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -11,13 +10,13 @@ from atoll.monitoring.board import Board
 from atoll.monitoring.history import History
 from atoll.monitoring.metrics import RunCollector
 from atoll.monitoring.phase_rows import phase_row
+from atoll.monitoring.suspects import ban_of
 from atoll.monitoring.updates import About, AnnouncementRow, FailureRow, LossRow, MetricRow, PhaseRow, Update
 from atoll.protocol.rules.phases import Phase, base_at
 from atoll.protocol.watch.credits import Credits
 from atoll.protocol.watch.lies import LieRow
 from atoll.protocol.watch.links import LinkStatus
-from atoll.protocol.watch.messages import Status, encode_status
-from atoll.protocol.wire.messages import GENESIS, decode
+from atoll.protocol.wire.messages import GENESIS
 
 from ...simulated.swarm import manifest
 from ...simulated.tickets import BOOTSTRAP, OWNER, SECOND
@@ -91,7 +90,7 @@ def test_the_page_leaves_a_higher_training_loss_to_the_nodes():
 
 
 def test_a_changed_mixture_is_new_data():
-    first = manifest(data={"weights": "9,1"}, access={"steerable": True}).sign(OWNER)
+    first = manifest(data={"weights": "9,1"}).sign(OWNER)
     start, bases = Phase.first_of(first), [base_at(first, GENESIS, bytes(32), 0, 0)]
     signed = start.next_transition("set", bases, now=1, settings=first.replace(data={"weights": "1,9"}))
     assert phase_row(start.followed_by(signed, bytes(32))).has_new_data
@@ -128,13 +127,6 @@ def test_a_damaged_phase_counts_as_a_damaged_history(tmp_path):
         History(tmp_path / "history.sqlite", "run")
 
 
-def test_a_status_of_the_first_phase_has_the_released_fields():
-    status = Status(b"s", 0, "", "", "training", "", True, GENESIS, 0, None, 0.0, True, [])
-    assert len(msgspec.msgpack.decode(encode_status(status))) == 15
-    for one in (status, replace(status, phase=3)):
-        assert decode(encode_status(one), Status) == one
-
-
 @pytest.mark.slow
 @pytest.mark.skipif(CHROMIUM is None, reason="needs chromium")
 def test_the_page_marks_changes_and_shows_an_announcement_as_text(tmp_path):
@@ -161,20 +153,20 @@ def test_the_page_names_suspects_with_the_command_that_bans_them(tmp_path):
     markup = "<img src=x onerror=alert(1)>"
     commits = [replace(commit(height, (0, 1, 2)), idle={peer_id(1): "zero"}) for height in range(1, 9)]
     peers = [peer(0, name=markup), peer(1, link=LinkStatus(0.004, 1e4, 1e6, 2.5e4, 1e5, slow=True))]
-    run = replace(RUN, removal="atoll run ban ADDRESS", banned=(peer_id(2),))
+    run = replace(RUN, banned=(peer_id(2),))
     with MonitorProcess(run, tmp_path) as monitor, chromium() as browser:
         monitor.send(Update(peers, [commits], lies=[LieRow(peer_id(0), "0" * 64, 0, 0, 4, 3)]))
         page, problems = open_page(browser, monitor.url)
         page.wait_for_selector("#suspects li >> nth=1")
         assert page.locator("#suspects bdi").all_text_contents() == [markup, "node-1"]
-        assert page.locator("#suspects code").all_inner_texts() == [f"{run.removal} {peer_id(n)}" for n in (0, 1)]
+        assert page.locator("#suspects code").all_inner_texts() == [ban_of(peer_id(n)) for n in (0, 1)]
         assert sorted(page.locator("#leaderboard small").all_inner_texts()) == ["banned", "free rider", "liar"]
         assert "<1%" in page.locator("#peers td").all_inner_texts()
         assert problems == []
 
 
 def test_changes_are_listed_in_words_and_names():
-    first = manifest(inner={"lr": 0.02}, access={"steerable": True}).sign(OWNER)
+    first = manifest(inner={"lr": 0.02}).sign(OWNER)
     server, banned = f"/dns4/a.example.org/tcp/1/p2p/{BOOTSTRAP.peer_id}", SECOND.peer_id
     settings = first.replace(inner={"lr": 0.01}, outer={"momentum": 0.5}, access={"banned": [banned]})
     start, bases = Phase.first_of(first), [base_at(first, GENESIS, bytes(32), 0, 0)]

@@ -14,7 +14,7 @@ from atoll.protocol.storage.store import Store
 from atoll.protocol.watch import feed as feed_module
 from atoll.protocol.watch.feed import Feed
 from atoll.protocol.watch.links import LinkStatus
-from atoll.protocol.watch.messages import PROTOCOL, GetCommits, GetReport, GetStatus, public_reason
+from atoll.protocol.watch.messages import PROTOCOL, GetReport, GetStatus, public_reason
 from atoll.protocol.wire.messages import encode
 
 from ..runchain import Run
@@ -111,27 +111,6 @@ def test_a_new_phase_keeps_the_metrics_up_to_its_start():
         feed.on_event({"event": "metrics", "outer_step": step, "values": {"acc": 0.5}})
     feed.report_on(0, Store(MemoryDisk(), run.run_id, run.layout, start=run.chain(2)[-1][2]), phase=1)
     assert [metric.outer_step for metric in feed.status(GetReport()).details.metrics] == [2]
-
-
-def test_a_peer_that_knows_only_the_released_requests_is_still_shown(monkeypatch):
-    monkeypatch.setattr(feed_module, "Request", GetStatus | GetCommits)
-    updates = poll()
-    assert [(x.outer_step, x.value) for update in updates for x in update.losses] == [(1, 1.5), (2, 2.5), (3, 3.5)]
-    assert [(row.name, row.link) for row in updates[-1].peers] == [("reef", None)]
-
-
-def test_a_released_monitor_gets_only_the_fields_and_notes_that_it_knows():
-    answers = []
-
-    async def client(transport, server):
-        await asyncio.sleep(20)
-        stream = await transport.open(server, PROTOCOL, timeout=5)
-        await stream.send(encode(GetStatus()))
-        answers.append(msgspec.msgpack.decode(await stream.receive()))
-
-    simulate(Run(), client)
-    assert len(answers[0]) == 15
-    assert {note[0] for note in answers[0][13]} == {"loss", "failure"}
 
 
 def test_commits_without_a_majority_are_not_shown():

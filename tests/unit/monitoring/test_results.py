@@ -151,7 +151,7 @@ def test_the_terminal_gets_the_real_folder_and_several_lines():
     ],
 )
 def test_the_export_command_suits_the_run_and_reveals_no_invitation(access, model, invitation, expected):
-    run = manifest().replace(protocol=7, access=access, model=model)
+    run = manifest().replace(access=access, model=model)
     command = describe_run(run, "secret", invitation=invitation).export
     assert command.endswith(expected)
     assert ("secret" in command) == ("secret" in expected)

@@ -8,5 +8,5 @@ from atoll.protocol.rules.offenders import Riding
 
 def test_a_made_up_peer_id_stays_one_word_of_the_command():
     peer = "x; echo $(id)"
-    (row,) = suspects((), {peer: Riding(3, 3, "zero")}, (), names={}, banned=(), removal="atoll run ban ADDRESS")
-    assert shlex.split(row["command"]) == ["atoll", "run", "ban", "ADDRESS", peer]
+    (row,) = suspects((), {peer: Riding(3, 3, "zero")}, (), names={}, banned=())
+    assert shlex.split(row["command"]) == ["atoll", "run", "ban", "ADDRESS", "--key", "owner.key", peer]

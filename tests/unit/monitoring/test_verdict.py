@@ -18,7 +18,7 @@ FALLING = [4.0, 3.0, 2.2, 1.6, 1.3, 1.2]
 
 
 def run_with(rounds=ROUNDS, **inner):
-    run = manifest().replace(protocol=7, access={"steerable": True}, inner=inner, budget={"rounds": rounds})
+    run = manifest().replace(inner=inner, budget={"rounds": rounds})
     return describe_run(run, "ADDRESS")
 
 
@@ -110,7 +110,7 @@ def test_few_examples_are_extended_and_resumed_up_to_their_own_limit(tmp_path):
 
 
 def test_plain_text_gets_no_advice_for_facts():
-    tuned = manifest().replace(model={"source": "hf"}, data={"examples": True})
+    tuned = manifest().replace(model={"source": "hf"}, data={"source": "files"})
     assert not may_teach_facts(tuned)
     assert may_teach_facts(tuned.replace(data={"packing": "single"}))
 

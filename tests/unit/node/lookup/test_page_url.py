@@ -296,18 +296,6 @@ def test_malformed_urls(text):
         page_module.page_url(text)
 
 
-def test_the_page_of_an_older_release(page):
-    def show(join):
-        page.routes = {"/api/run": (200, {}, json.dumps({"run_id": "aa" * 32, "join": join}).encode())}
-
-    for join in (f"atoll node {ADDRESS} --data PATH", f'atoll.join("{ADDRESS}", model)'):
-        show(join)
-        assert read_address(page.url) == ADDRESS
-    show(None)
-    with pytest.raises(AddressError, match="older atoll"):
-        read_address(page.url)
-
-
 def test_redirects_stay_on_the_host(page):
     def redirected(target):
         page.routes["/old/api/address"] = 301, {"Location": f"{target}/api/address"}, b""

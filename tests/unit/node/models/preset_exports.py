@@ -44,7 +44,7 @@ def preset(**table):
 
 def exported(config, folder, *, merge=False, **data):
     """Export the initial weights of a run on conversations, and return its checkpoint."""
-    data = {"examples": True, "chat_template": plain_template.TEXT, "system_prompt": PROMPT} | data
+    data = {"chat_template": plain_template.TEXT, "system_prompt": PROMPT} | data
     table = {key: value for key, value in data.items() if value is not None}
     found = checkpoint(config, spec_of(config).initial(), data=table)
     export_model(found, folder, merge=merge)

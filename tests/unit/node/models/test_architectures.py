@@ -34,7 +34,7 @@ TEMPLATE = (
     "{% for m in messages %}{{ m.role }}: {{ m.content }}<done>{% endfor %}"
     "{% if add_generation_prompt %}assistant: {% endif %}"
 )
-CHAT = {"examples": True, "chat_template": TEMPLATE}
+CHAT = {"chat_template": TEMPLATE}
 
 
 def as_new_run(table):
@@ -119,7 +119,7 @@ def test_an_older_run_keeps_its_text_only_tensors_and_is_exported_whole(table, t
 
 def test_an_older_run_keeps_the_tower_among_its_tensors_or_is_told_what_it_needs(tmp_path):
     assert any("vision_tower" in tensor.name for tensor in spec_of(pinned(write(tmp_path / "a", "gemma3"))).tensors)
-    with pytest.raises(ConfigError, match="protocol 4"):
+    with pytest.raises(ConfigError, match="set multimodal = true"):
         pinned(write(tmp_path / "b", "mistral3"))
 
 

@@ -52,7 +52,7 @@ def sign(small_corpus):
     def signed(name=NAME, **table):
         table = {"source": "hf", "name": str(name), "context": 16, "cuts": "1,3"} | table
         table = {key: value for key, value in table.items() if value is not None}
-        return new_manifest(data=small_corpus, model=table, access={"steerable": True})
+        return new_manifest(data=small_corpus, model=table)
 
     return signed
 
@@ -86,7 +86,7 @@ def trained(manifest):
 @pytest.mark.parametrize("table", [{"lora_rank": 2}, {}])
 def test_signing_keeps_no_weights_and_a_node_fetches_only_its_layers(hub, move_to, sign, llama, tmp_path, table):
     manifest = sign(**table)
-    assert (manifest.protocol, bool(untying_notice({}, manifest))) == (4, not table)
+    assert bool(untying_notice({}, manifest)) == (not table)
     assert not list(tmp_path.rglob("*.safetensors")) + list(tmp_path.rglob("*.float32"))
     assert files.publish(list(read_model_table(manifest.model).pins().values()), tmp_path / "run.files") == 0
     hub.sent = 0
@@ -175,13 +175,11 @@ def test_the_layers_of_a_folder_are_served_by_peers_and_exported_as_the_base(mov
 
 
 @pytest.mark.slow
-def test_edited_cuts_and_protocol_3_are_refused(sign, llama):
+def test_edited_cuts_are_refused(sign, llama):
     manifest = sign(llama, lora_rank=2)
     hashes = ",".join(reversed(manifest.model["layer_hashes"].split(",")))
     with pytest.raises(ManifestError, match="layer_hashes: these are not the stages"):
         verify(manifest.replace(model={"layer_hashes": hashes}))
-    with pytest.raises(ManifestError, match="LoRA with stages needs protocol 4"):
-        complete(read_toml(draft(manifest)) | {"protocol": 3, "access": {}})
 
 
 def header(tensors):

@@ -56,7 +56,7 @@ def test_what_training_did_not_change_is_copied_with_the_usual_permissions(table
     base, out, mask = write_as_version_4(tmp_path / "base"), tmp_path / "out", os.umask(0o027)
     config = pinned(base, **table)
     try:
-        found = checkpoint(config, spec_of(config).initial(), data={"examples": True, "chat_template": TEMPLATE})
+        found = checkpoint(config, spec_of(config).initial(), data={"chat_template": TEMPLATE})
         export_model(found, out)
     finally:
         os.umask(mask)
@@ -74,7 +74,7 @@ def test_an_adapter_has_the_tokenizer_that_transformers_chose_for_its_base(tmp_p
     edit(
         base, "tokenizer.json", pre_tokenizer=read(base, "tokenizer.json")["pre_tokenizer"] | {"add_prefix_space": True}
     )
-    config, data = pinned(base, lora_rank=2), {"examples": True, "chat_template": TEMPLATE}
+    config, data = pinned(base, lora_rank=2), {"chat_template": TEMPLATE}
     export_model(checkpoint(config, spec_of(config).initial(), data=data), tmp_path / "out")
     before, after = map(AutoTokenizer.from_pretrained, (base, tmp_path / "out"))
     assert (after.encode("the reef"), after.chat_template) == (before.encode("the reef"), TEMPLATE)
@@ -101,7 +101,7 @@ def test_the_card_lists_each_source_and_no_local_path(tmp_path):
 
 def test_a_template_that_ollama_cannot_have_is_named(llama, tmp_path, capsys):
     numbered = "{% for m in messages %}{{ loop.index }} {{ m.content }}!{% endfor %}"
-    config, data = pinned(llama), {"examples": True, "chat_template": numbered}
+    config, data = pinned(llama), {"chat_template": numbered}
     export_model(checkpoint(config, spec_of(config).initial(), data=data), tmp_path / "out")
     assert "cannot be translated for Ollama" in capsys.readouterr().err
     assert (tmp_path / "out/Modelfile").read_text().splitlines()[1:] == ["FROM ./model.gguf"]
@@ -109,7 +109,7 @@ def test_a_template_that_ollama_cannot_have_is_named(llama, tmp_path, capsys):
 
 def test_ollama_gets_the_converted_file_and_an_outdated_one_is_named(llama, tmp_path, capsys):
     config, out = pinned(llama), tmp_path / "out"
-    data = {"examples": True, "chat_template": "{% for m in messages %}{{ m.role }}: {{ m.content }}{% endfor %}"}
+    data = {"chat_template": "{% for m in messages %}{{ m.role }}: {{ m.content }}{% endfor %}"}
     weights = checkpoint(config, spec_of(config).initial(), data=data)
     export_model(weights, out)
     assert "\nFROM ./model.gguf\nTEMPLATE " in (out / "Modelfile").read_text()

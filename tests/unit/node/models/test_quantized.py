@@ -15,7 +15,6 @@ from atoll.node.organiser.drafts.model_pins import new_model_settings
 from atoll.node.organiser.drafts.stage_drafts import cut_model
 from atoll.node.organiser.exports.model_export import export_model
 from atoll.protocol.base.errors import ConfigError
-from atoll.protocol.rules.versions import lowest_version
 from tests.support import tiny_models
 
 from .hf_models import TOKENS, checkpoint, edit, pinned
@@ -76,8 +75,7 @@ def write(folder, family):
 def test_an_official_quantization_is_undone_on_loading_and_in_the_export(family, table, stages, tmp_path):
     loader, expected = write(base := tmp_path / "base", family)
     config = pinned(base, **table, **new_model_settings({"source": "hf", "name": str(base)}))
-    config = read_model_table(cut_model(config.to_table(), 2, {"protocol": 5})) if stages > 1 else config
-    assert lowest_version({"model": config.to_table()}) == 5
+    config = read_model_table(cut_model(config.to_table(), 2)) if stages > 1 else config
     spec = spec_of(config)
     torch.testing.assert_close(spec.build(torch.from_numpy(spec.initial())).eval()(TOKENS), expected)
     export_model(checkpoint(config, spec.initial()), tmp_path / "out", merge=True)

@@ -58,11 +58,10 @@ def test_the_stages_of_the_built_in_model_start_from_its_weights():
 
 
 @pytest.mark.parametrize("settings", [{}, {"fragments": 2, "average": "radial"}, {"codec": "lowrank"}])
-def test_a_draft_with_stages_completes_to_a_manifest_of_protocol_3(data, settings):
+def test_a_draft_with_stages_completes_to_a_manifest(data, settings):
     manifest = new_manifest(data=data, model=SMALL, stages={"count": 3}, **settings)
     assert Manifest.from_dict(complete(read_toml(draft(manifest)))) == Manifest.from_toml(to_toml(manifest))
     verify(manifest)
-    assert manifest.protocol == 3
     assert len({manifest.run_id, *(stage.run_id for stage in manifest.stage_manifests)}) == 4
     for stage in manifest.stage_manifests:
         spec = spec_of(read_model_table(stage.model))
@@ -76,7 +75,6 @@ def test_one_stage_is_a_run_without_stages(data):
     plain = new_manifest(data=data, model=SMALL)
     assert new_manifest(data=data, model=SMALL, stages={"count": 1}) == plain
     assert "stages" not in plain.model_dump()
-    assert plain.protocol == 1
 
 
 @pytest.mark.parametrize(
@@ -122,7 +120,7 @@ def test_a_model_with_a_bottleneck_is_not_exported_as_a_llama(tmp_path):
 @pytest.mark.long_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES[:7])
-def test_the_stages_of_protocol_3_compute_and_export_a_hugging_face_model(tmp_path, data, family):
+def test_the_stages_compute_and_export_a_hugging_face_model(tmp_path, data, family):
     is_tied = FAMILIES.index(family) % 2 == 0
     folder = write_model(tmp_path / "model", family, tied=is_tied)
     table = {"source": "hf", "name": str(folder), "context": 16}

@@ -80,21 +80,18 @@ def test_lora_learns_to_end_its_turn_with_the_default_rate(new, tmp_path):
         ends = (tokens[:, 1:] == DONE) & torch.from_numpy(batch.mask)
         return learner.model(tokens[:, :-1]).softmax(-1)[ends][0, DONE].item()
 
-    tables, manifest = new(model=base, lora=4)
+    tables, _ = new(model=base, lora=4)
     assert tables.model.lora_tokens == f"{TURN},{DONE}"
-    assert manifest.protocol >= 5, "older nodes do not know lora_tokens"
     assert chance(tables) > 0.3
     assert chance(new("model.lora_tokens=", model=base, lora=4)[0]) <= 0.1
 
 
 @pytest.mark.long
-def test_rows_stay_frozen_for_a_tuned_model_for_text_and_for_older_nodes(new, small_corpus, tmp_path, capsys):
+def test_rows_stay_frozen_for_a_tuned_model_and_for_text(new, small_corpus, tmp_path, capsys):
     base = str(write_base(tmp_path / "base"))
     assert new(model=str(write_base(tmp_path / "tuned", is_trained=True)), lora=2)[0].model.lora_tokens is None
     assert new(model=base, lora=2, data=[str(small_corpus)])[0].model.lora_tokens is None
     assert "end its turns" not in capsys.readouterr().err
-    assert new(model=base, lora=2, protocol=4)[1].protocol == 4
-    assert "may not learn to end its turns" in capsys.readouterr().err
     with pytest.raises(ManifestError, match="lora_tokens does not go with --stages"):
         new(model=base, lora=2, stages=2)
 
@@ -146,7 +143,7 @@ def test_a_built_in_model_gets_rows_for_the_markers(new, tmp_path):
 )
 def test_converters_find_the_end_of_a_turn_if_it_was_trained(data, stop, tmp_path):
     config, out = pinned(write_base(tmp_path / "base")), tmp_path / "out"
-    export_model(checkpoint(config, spec_of(config).initial(), data={"examples": True} | data), out)
+    export_model(checkpoint(config, spec_of(config).initial(), data=data), out)
     tokenizer = transformers.AutoTokenizer.from_pretrained(out)
     assert tokenizer.eos_token_id == transformers.AutoConfig.from_pretrained(out).eos_token_id == stop
     is_borrowed = "chat_template" in data

@@ -32,7 +32,7 @@ class Node:
 
     def start(self, weights="1,0", lr=0.02, stages=1):
         """Restart in a new phase."""
-        data = {"source": "files", "examples": True, "reader": 2, "weights": weights}
+        data = {"source": "files", "weights": weights}
         data["positions"] = f"{'0' * 12}:{len(self.line)}"
         run = SimpleNamespace(data=data, inner=lr, outer=0.7, stages=SimpleNamespace(count=stages))
         self.line.append(SimpleNamespace(number=len(self.line), manifest=run, last_rewind=0, line=self.line))

@@ -58,13 +58,12 @@ def test_every_kind_of_node_stays_within_the_limits(codec):
 
 def test_a_reducers_contributions_count_in_ram_and_its_evidence_on_disk():
     shape = ModelShape.from_parameters(64 * 10**6)
-    mean, robust, checked = (
+    mean, robust = (
         HostSettings.from_manifest(Manifest.make("a", parameters=shape.trained, theta0="00" * 32, round=rules))
-        for rules in ({}, {"robust": True}, {"robust": True, "check": True})
+        for rules in ({}, {"robust": True, "allowance": 1})
     )
     assert host_memory(shape, robust).node - host_memory(shape, mean).node == 66 * 10**6
-    assert disk_space(shape, robust) == disk_space(shape, mean)
-    assert disk_space(shape, checked).state_folder - disk_space(shape, mean).state_folder == 16 * 66 * 10**6
+    assert disk_space(shape, robust).state_folder - disk_space(shape, mean).state_folder == 16 * 66 * 10**6
 
 
 @pytest.mark.parametrize("on_gpu", [True, False])

@@ -32,4 +32,4 @@ def write(folder, family, *, dtype=torch.float32, **more):
 
 def cut(folder, **more):
     table = {"source": "hf", "name": str(folder), "context": 16, "cuts": "1,3"} | more
-    return read_model_table(cut_model(new_model_settings(table) | table, 3, {"protocol": 4}))
+    return read_model_table(cut_model(new_model_settings(table) | table, 3))

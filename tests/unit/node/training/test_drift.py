@@ -33,9 +33,7 @@ def files(tmp_path_factory):
 
 def opened(files, model, stages=1, name="model", path="chats", context=CONTEXT, **data):
     """Return an evaluator, the model's spec, and weights that differ from the initial ones."""
-    data = {"source": "files", "path": str(files / path), "examples": path == "chats", "reader": 4} | data
-    if path == "text":
-        del data["reader"]
+    data = {"source": "files", "path": str(files / path)} | data
     model = {"source": "hf", "name": str(files / name), "context": context} | model
     manifest = build_manifest({"model": model, "data": data, "stages": {"count": stages}}, digest=False)
     tables = Tables.of(manifest.model_dump())

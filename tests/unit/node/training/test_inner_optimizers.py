@@ -15,8 +15,6 @@ from atoll.node.training.optim import InnerOptimizer
 from atoll.node.training.optimizer_state import fill, parts_of
 from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.rules.inner_optimizers import ADAMW, INNER_OPTIMIZERS
-from atoll.protocol.rules.versions import NEWEST_PROTOCOL, lowest_version
-from tests.releases.released import NEXT_PROTOCOL
 
 SHAPE = (64, 128)
 VARIANTS = [(name, bits) for name, spec in INNER_OPTIMIZERS.items() for bits in spec.state_bits]
@@ -60,16 +58,6 @@ def test_its_state_has_the_declared_size_and_is_all_that_it_remembers(name, bits
     second.data.copy_(matrix)
     assert fill(resumed.state(), parts_of(optimizer.state()))
     assert train(second, resumed) == train(matrix, optimizer)
-
-
-@pytest.mark.parametrize("name", INNER_OPTIMIZERS)
-def test_no_released_node_accepts_a_name_that_it_lacks(name):
-    version = lowest_version({"inner": {"optimizer": name}})
-    if name in ("muon", "adamw", "adamw8bit"):
-        assert version == 1
-    else:
-        assert version >= NEXT_PROTOCOL, "a release speaks that version, and would call the manifest invalid"
-        assert version <= NEWEST_PROTOCOL, "raise NEWEST_PROTOCOL in protocol/rules/versions.py"
 
 
 def test_an_unknown_name_is_refused_even_where_validation_has_not_run():

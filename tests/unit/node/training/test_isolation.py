@@ -306,7 +306,7 @@ def test_a_model_without_experts_has_no_balancing_loss(family, more):
 # --- frames
 
 
-def test_a_frame_without_positions_has_the_bytes_of_protocol_3():
+def test_a_frame_without_positions_keeps_its_bytes():
     expected = msgspec.msgpack.encode(["forward", 0, 0, 0, b"", b""])
     assert msgspec.msgpack.encode(Forward(0, 0, 0, b"", b"")) == expected
     assert msgspec.msgpack.decode(expected, type=Frame) == Forward(0, 0, 0, b"", b"")
@@ -319,11 +319,9 @@ def test_positions_are_checked_and_fit_the_frame_limit():
         check_values(msgspec.msgpack.decode(msgspec.msgpack.encode(frame), type=Frame), "float32", shape)
         assert len(msgspec.msgpack.encode(frame)) <= frame_limit("float32", shape)
 
-    shape = StepShape(1, 1, 4, 1, 16, allows_positions=True)
+    shape = StepShape(1, 1, 4, 1, 16)
     check([0, 1, 0, -1], shape)
     check(range(1 << 17), replace(shape, context=1 << 17))
     for positions in ([0, 1, 2], [1, 2, 3, 4], [0, 1, 3, 0], [0, 1, 2, -2]):
         with pytest.raises(PeerMisbehaved, match="positions"):
             check(positions, shape)
-    with pytest.raises(PeerMisbehaved, match="does not allow"):
-        check([0, 1, 2, 3], replace(shape, allows_positions=False))

@@ -32,7 +32,7 @@ def files(tmp_path_factory):
 
 
 def manifest_of(files, model=LORA, name="model", stages=1, **data):
-    data = {"source": "files", "path": str(files / "chats"), "examples": True, "reader": 4, "rehearsal": 0.25} | data
+    data = {"source": "files", "path": str(files / "chats"), "rehearsal": 0.25} | data
     model = {"source": "hf", "name": str(files / name), "context": 64} | model
     return build_manifest({"model": model, "data": data, "stages": {"count": stages}}, digest=False)
 
@@ -46,7 +46,7 @@ def rows_of(batch):
     return [tuple(row[positions >= 0]) for row, positions in zip(batch.tokens, batch.positions, strict=True)]
 
 
-def test_the_rows_are_those_of_protocol_9():
+def test_the_rows_never_change():
     rows = rehearsal.conversations()
     assert len({turns[0] for turns in rows}) == len(rows) == rehearsal.REHEARSED + rehearsal.HELD_OUT == 512
     assert hashlib.sha256(json.dumps(rows).encode()).hexdigest() == DIGEST
@@ -127,9 +127,3 @@ def test_a_model_without_a_template_is_refused(files, tmp_path):
     (tmp_path / "a.txt").write_text("the reef " * 2000)
     with pytest.raises(ManifestError, match="no chat template"):
         verify(manifest_of(files, name="base", path=str(tmp_path)), digest=False)
-
-
-@pytest.mark.slow
-def test_rehearsal_needs_protocol_9(files):
-    assert manifest_of(files).protocol == 9
-    assert manifest_of(files, rehearsal="auto").protocol < 9
