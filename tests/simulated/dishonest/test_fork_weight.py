@@ -24,7 +24,7 @@ from ..swarm import Swarm
     ],
 )
 def test_what_a_claim_of_fifty_times_the_median_adds(record, counted):
-    stored, new = run_of(protocol=6), run_of()
+    stored, new = run_of(protocol=6, rules={"check": True}), run_of()
     assert commit(new, [100, 100, 100, 5000], **record).weight == 300 + counted
     assert commit(stored, [100, 100, 100, 5000], **record).weight == 300 + 5000 * record.get("last_sends", 4) // 4
 

@@ -7,7 +7,7 @@ from statistics import median
 
 import pytest
 
-from atoll.node.monitor.clipping import RecentClipping
+from atoll. import RecentClipping
 from atoll.node.monitor.snapshot import Snapshot
 from atoll.node.monitor.status import render
 from atoll.protocol.rules.counting.work import credited

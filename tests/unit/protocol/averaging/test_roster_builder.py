@@ -110,9 +110,7 @@ def test_which_helpers_reduce(peers, rates, unfit, chunks):
     ("pace", "links", "rates"),
     [
         pytest.param("majority", [(9, 9), (10, 10), (11, 11), (20, 20)], [11, 11, 11, 20], id="near the median"),
-        pytest.param(
-            "slowest", [(9, 9), (10, 10), (11, 11), (20, 20)], [9, 10, 11, 20], id="exact at the slowest pace"
-        ),
+        pytest.param("slowest", [(9, 9), (10, 10), (11, 11), (20, 20)], [9, 10, 11, 20], id="exact if slowest"),
         pytest.param("majority", [(1, 50), (50, 10), (100, 0)], [1, 10, 100], id="the slower known direction"),
     ],
 )

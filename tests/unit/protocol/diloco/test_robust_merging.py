@@ -186,7 +186,8 @@ def test_with_a_divided_batch_noise_does_not_hide_a_reversed_contribution():
     assert not any(merge(x, rule=divided).clipped)
     x[:2] *= -1
     assert max(merge(x, rule=replace(ALLOWED, has_leeway=False)).clipped) < FULL / 2
-    assert list((merged := merge(x, rule=divided)).clipped) == [FULL] * 2 + [0] * 6
+    assert list(merge(x, rule=divided).clipped) == [FULL] * 2 + [0] * 6
+    merged = merge(x, rule=replace(divided, has_leeway=False))  # The reference does not fit the lengths.
     expected = centered(x.astype(np.float64), [1] * 8, [1] * 8, np.ones(8), guarded=True, divided=True)
     assert merged.values == pytest.approx(expected.mean(axis=0), abs=1e-4)
 

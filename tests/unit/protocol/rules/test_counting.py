@@ -25,8 +25,8 @@ def test_a_rejected_update_earns_nothing_in_a_run_with_a_fixed_number_of_rounds_
         (300, {}, 300),
         (5000, {}, 800),  # Eight times the median.
         (300, {"last_sends": 1}, 75),  # One of four chunks.
-        (300, {"clipped": (0, 0, 0, 229)}, 300),
-        (800, {"clipped": (0, 0, 0, 229), "last_sends": 1}, 200),
+        (300, {"clipped": (0, 0, 0, 229)}, 10),  # What is left of the median's tokens: 100 * 26 / 255.
+        (800, {"clipped": (0, 0, 0, 229), "last_sends": 1}, 100),
         (300, {"clipped": (0, 0, 0, 230)}, 0),  # Nine tenths of 255 are clipped.
         (300, {"clipped": (0, 0, 0, 230), "last_sends": 2}, 0),  # Half of the chunks are enough to be rejected.
         (300, {"clipped": (0, 0, 0, 255), "last_sends": 1}, 75),  # A quarter is not.
@@ -82,8 +82,20 @@ def test_a_fragment_counts_its_share_of_the_tokens():
     assert work_of(commit(run, [100] * 4, last_sends=3), run)[3] == Work(allowed=100, arrived=0.75, counted=37)
 
 
-def test_a_budget_of_steps_counts_all_that_was_averaged_and_skips_nothing():
-    body = commit(run_of(by="steps"), [100, 100, 100, 5000], clipped=(0, 0, 0, 255))
+@pytest.mark.parametrize(("claimed", "last_sends", "counted"), [(300, 4, 300), (800, 1, 200)])
+def test_in_a_stored_chain_that_is_not_strict_only_rejection_costs_tokens(claimed, last_sends, counted):
+    run = run_of(protocol=9)
+    body = commit(run, [100, 100, 100, claimed], clipped=(0, 0, 0, 229), last_sends=last_sends)
+    assert credited(body, run) == [100, 100, 100, counted]
+
+
+def test_a_budget_of_steps_skips_nothing():
+    body = commit(run_of(by="steps"), [100, 100, 100, 5000])
+    assert (body.tokens, body.outer_step) == (1100, 1)
+
+
+def test_a_stored_chain_with_a_budget_of_steps_counts_all_that_was_averaged():
+    body = commit(run_of(by="steps", protocol=6), [100, 100, 100, 5000], clipped=(0, 0, 0, 255))
     assert (body.tokens, body.outer_step) == (5300, 1)
 
 

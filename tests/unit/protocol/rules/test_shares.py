@@ -75,15 +75,16 @@ def test_the_share_of_a_members_work_that_counts(claimed, record, counted):
     assert found == {"0": (1.0, ""), "1": (1.0, ""), "2": (1.0, ""), "3": counted}
 
 
-@pytest.mark.parametrize(("allowance", "share"), [(1, 1 / 4), (2, 2 / 4), (5, 1)])
-def test_four_times_the_median_steps_count_as_far_as_the_allowance_reaches(allowance, share):
-    run = run_of(rules={"allowance": allowance})
+@pytest.mark.parametrize(("allowance", "share"), [(1, 1 / 4), (2, 2 / 4), (5, 1), (0, 1)])
+def test_in_a_stored_chain_four_times_the_median_steps_count_as_far_as_the_allowance_reaches(allowance, share):
+    run = run_of(rules={"allowance": allowance}, protocol=6)
     assert merged_shares_of(commit(run, [100, 100, 100, 400]), run)["3"].share == share
 
 
-def test_all_steps_count_in_a_stored_chain_without_allowances():
-    run = run_of(rules={"allowance": 0}, protocol=6)
-    assert merged_shares_of(commit(run, [100, 100, 100, 400]), run)["3"].share == 1
+@pytest.mark.parametrize("allowance", [1, 5])
+def test_with_a_divided_batch_no_allowance_covers_more_than_the_median_steps(allowance):
+    run = run_of(rules={"allowance": allowance})
+    assert merged_shares_of(commit(run, [100, 100, 100, 400]), run)["3"].share == 1 / 4
 
 
 def batches_after(rounds, **record):
