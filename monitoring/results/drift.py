@@ -27,8 +27,8 @@ def drift_remedy(manifest: Manifest) -> str:
     missing = []
     if not manifest.model.get("lora_rank"):
         missing.append("--lora")
-    if manifest.data.get("source") != "files":
-        return " or ".join([*missing, "fewer --epochs"])  # Only a run with examples can rehearse.
+    if manifest.data.get("source", "stdlib") == "stdlib":
+        return " or ".join([*missing, "fewer --epochs"])  # Only a run with --data can rehearse.
     options = " and ".join([*missing, "--rehearse 0.25"])
     return f"{options}, and without --stages" if manifest.stage_manifests else options
 

@@ -32,8 +32,10 @@ if TYPE_CHECKING:
     from .network import Network
 
 _EXPERT_FAMILIES = ("mixtral", "qwen2_moe", "qwen3_moe", "olmoe", "granitemoe", "gpt_oss")
-_LLAMA_FAMILIES = ("llama", "mistral", "qwen2", "qwen3", "smollm3", "olmo2", "phi3")
-FAMILIES = (*_LLAMA_FAMILIES, "gemma", "gemma2", "gemma3_text", "gemma3", *_EXPERT_FAMILIES)
+FAMILIES = (
+    *("llama", "mistral", "qwen2", "qwen3", "smollm3", "olmo2", "phi3", "gemma", "gemma2", "gemma3_text", "gemma3"),
+    *_EXPERT_FAMILIES,
+)
 """The ``model_type`` values of the Hugging Face architectures that can be cut. Only the hidden state passes from one
 of their blocks to the next."""
 HF_EMBEDDING, HF_NORM, HF_HEAD = "model.embed_tokens.weight", "model.norm.weight", "lm_head.weight"
@@ -98,11 +100,6 @@ def check_family(config: HFModelConfig) -> None:
         )
     if family == "gemma3" and not config.multimodal:
         raise ManifestError("gemma3 with stages needs multimodal = true in [model]")
-
-
-def needs_layer_pins(config: HFModelConfig) -> bool:
-    """Return whether a model's stages must be pinned by layer, because its weights cannot be pinned by stage."""
-    return config.lora_rank is not None or _family(config) not in _LLAMA_FAMILIES
 
 
 def _family(config: HFModelConfig) -> str:
@@ -293,7 +290,3 @@ class StagedSpec(ModelSpec):
             else:  # A bottleneck starts by passing on the first values of the hidden state unchanged.
                 values[:] = np.eye(*tensor.shape, dtype=np.float32)
         return out
-
-
-def beyond_protocol_3(config: HFModelConfig) -> bool | None:  # TEMPORARY
-    return needs_layer_pins(config) or None

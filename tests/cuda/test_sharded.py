@@ -19,7 +19,6 @@ from atoll.node.api.world import World
 from atoll.node.data.samples import ArraySamples
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, ModelConfig
-from atoll.node.models.device_batch import DeviceBatch
 from atoll.node.training import learner as learner_module
 from atoll.node.training.collectives import Ranks
 from atoll.node.training.fallbacks import TOO_LARGE_IN_FLOAT32, Fallbacks
@@ -154,16 +153,6 @@ def test_ranks_that_fit_only_in_float16_name_the_overflow(fallbacks, has_room, i
         with pytest.raises(ResourceError if is_final else RuntimeError, match="memory") as caught:
             learner.step(np.arange(SIZE), 0, 1)
     assert (TOO_LARGE_IN_FLOAT32 in str(caught.value)) == is_final
-
-
-def test_a_sharded_network_can_be_called_as_in_0_2_0():
-    with fake_world():
-        learner = sharded_learner("adamw")
-        tokens = torch.arange(18).view(2, 9).to(CUDA)
-        with torch.no_grad(), learner._autocast():
-            learner.model.weight = 0.5
-            expected = float(learner._loss(DeviceBatch.from_tokens(tokens), "sum"))
-            assert float(learner.model(tokens, "sum", None)) == float(learner.model.loss(tokens, "sum")) == expected
 
 
 @pytest.mark.long

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from atoll.protocol.rules.versions import PROTOCOL
+
 from ...releases.driver import DRAFT, ROUNDS
 from ...releases.released import FIXTURES, TREE
 from ..harness import LOOPBACK, START, Process, disagreements, place
@@ -52,7 +54,7 @@ def test_the_oldest_and_the_newest_python_train_together_and_end_without_a_warni
             return Process(here, name, ["node", address, *options], python=python)
 
         shutil.copy(FIXTURES["0.1.0"] / "text.txt", "text.txt")
-        draft = DRAFT.format(protocol=1, quorum=2, rounds=ROUNDS).replace("released", NAME)
+        draft = DRAFT.format(protocol=PROTOCOL, quorum=2, rounds=ROUNDS).replace("released", NAME)
         Path("run.toml").write_text(draft, encoding="utf-8")
         output(newest, "sign", "manifest", "sign", "run.toml", "--key", "owner.key")
         serving = ["bootstrap", "-m", "run.toml", "--state", "server", "--listen", LOOPBACK, "--http", "off", "--json"]
@@ -68,12 +70,11 @@ def test_the_oldest_and_the_newest_python_train_together_and_end_without_a_warni
             assert peer.ended(START) == 0, peer.story()
 
         assert disagreements(nodes) == []
-        assert {"reef ? old", "reef ? new"} <= {peer["name"] for peer in status["peers"]}
+        assert {f"{NAME} old", f"{NAME} new"} <= {peer["name"] for peer in status["peers"]}
         for node in nodes:
             assert node.last("start")["run_name"] == NAME
             assert node.last("digest")["outer_step"] == ROUNDS
             assert set(node.last("commit")["contributors"]) == {each.peer for each in nodes}
-            assert any(f"'reef ? {node.name}'" in event["message"] for event in node.all("warning"))
     # A leak is reported by another process, after the peer has ended.
     for file in tmp_path.glob("*.err"):
         assert "Warning:" not in file.read_text(), file.name

@@ -1,18 +1,10 @@
-"""The shift from inputs to targets and the loss each have one place, and the released ways to the loss still work."""
+"""The shift from inputs to targets and the loss each have one place."""
 
 from __future__ import annotations
 
 import re
 
-import pytest
-import torch
-import torch.nn.functional as F
-
-from atoll.node.models import loss, network
-from atoll.node.models.catalog import spec_of
 from tests.support.source_tree import INSTALLED, sources
-
-from .learners import MASK, MODEL, TOKENS
 
 SHIFT = re.compile(
     r"""
@@ -36,13 +28,3 @@ def test_three_files_know_the_shift():
 
 def test_one_file_computes_losses():
     assert files_with(LOSS) == ["models/loss.py"]
-
-
-@pytest.mark.parametrize("cuts", [None, "1"])
-def test_the_released_method_of_a_network_gives_the_loss(cuts):
-    spec = spec_of(MODEL.model_copy(update={"cuts": cuts}))
-    model = spec.build(torch.from_numpy(spec.initial()))
-    losses = F.cross_entropy(model(TOKENS[:, :-1]).mT, TOKENS[:, 1:], reduction="none")
-    torch.testing.assert_close(model.loss(TOKENS), losses.mean())
-    torch.testing.assert_close(model.loss(TOKENS, "sum", MASK), losses[MASK].sum())
-    assert network.cross_entropy is loss.cross_entropy
