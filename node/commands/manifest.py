@@ -44,9 +44,11 @@ def show(
     In a large draft, values that are slow to compute are shown as "auto", and so is the run id. With --json they are
     computed, unless that needs a download or files that are not on this machine.
     """
+    from atoll.node.organiser.drafts.given import RETIRED_FIELDS, without
     from atoll.node.organiser.drafts.manifest_draft import naming
     from atoll.node.organiser.drafts.manifest_preview import missing_inputs, preview
     from atoll.protocol.rules.manifest_file import AUTO
+    from atoll.protocol.rules.versions import PROTOCOL
 
     raw, outdated = _open(file)
     with naming(file):
@@ -62,6 +64,8 @@ def show(
         values, run_id, signature = manifest.model_dump(), manifest.run_id.hex(), _signature(manifest)
     else:
         run_id, signature = AUTO, "missing"
+    if values["protocol"] == PROTOCOL:
+        values = without(values, RETIRED_FIELDS)
     if json:
         print_json({"run_id": run_id, "signed": signature == "good"} | values, indent=2)
         return 0

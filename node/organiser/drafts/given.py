@@ -31,11 +31,13 @@ from atoll.protocol.rules.tables.outer_section import OuterSection
 from atoll.protocol.rules.tables.round_section import RoundSection
 from atoll.protocol.rules.tables.settings import TYPED_TABLES, Settings
 from atoll.protocol.rules.tables.values import Section
-from atoll.protocol.rules.versions import PROTOCOL
+from atoll.protocol.rules.versions import PROTOCOL, RETIRED
 
 from .spellings import normalised
 
 _SectionType = TypeVar("_SectionType", bound=Section)
+RETIRED_FIELDS = tuple((table, key) for table, _, key in (name.partition(".") for name in RETIRED))
+"""The (table, key) pairs of :data:`.versions.RETIRED`."""
 
 
 @dataclass(frozen=True)
@@ -196,24 +198,26 @@ def keys_of(tables: Mapping[str, object]) -> list[str]:
 def check_rules(fields: Mapping[str, object]) -> None:
     """Check each given field of the protocol's tables on its own. Raises as :meth:`Given.read` does."""
     unchecked = ("model", "data", "inner", "owner", "signature")
+    tables = {name: value for name, value in without(fields, RETIRED_FIELDS).items() if name not in unchecked}
     try:
-        _partial_manifest().model_validate({name: value for name, value in fields.items() if name not in unchecked})
+        _partial_manifest().model_validate(tables)
     except ValidationError as error:
-        raise ManifestError(explain(error, Manifest)) from None
+        raise ManifestError(explain(error, _partial_manifest())) from None
 
 
 @cache
 def _partial_manifest() -> type[BaseModel]:
     """Return a model of the manifest in which every field is optional, and no table has rules between its fields."""
     sections: dict[str, Any] = {
-        name: (create_model(name, __base__=Section, **_optional_fields(section)), None)
+        name: (create_model(name, __base__=Section, **_optional_fields(section, name)), None)
         for name, section in TYPED_TABLES.items()
     }
     return create_model("PartialManifest", __base__=Settings, **_optional_fields(Settings) | sections)
 
 
-def _optional_fields(model: type[BaseModel]) -> dict[str, Any]:
+def _optional_fields(model: type[BaseModel], table: str = "") -> dict[str, Any]:
     return {
         name: (Annotated[(field.annotation, *field.metadata)] if field.metadata else field.annotation, None)
         for name, field in model.model_fields.items()
+        if (table, name) not in RETIRED_FIELDS
     }

@@ -13,8 +13,8 @@ from atoll.protocol.base.errors import ManifestError, ResourceError, StateError
 from atoll.protocol.base.private_files import restrict
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.manifest_file import AUTO, automatic, replace_draft_heading
-from atoll.protocol.rules.versions import RETIRED
 
+from .given import RETIRED_FIELDS
 from .stored_drafts import DATA_PINS
 
 
@@ -45,8 +45,7 @@ def with_values(text: str, manifest: Manifest) -> str:
     try:
         text = replace_draft_heading(text)
         document: Any = tomlkit.parse(re.sub(r" \(now [^()\n]*\)(?=\r?$)", "", text, flags=re.MULTILINE))
-        retired = [tuple(field.split(".")) for field in RETIRED]
-        for name, key in (*automatic(document), *retired, *DATA_PINS):
+        for name, key in (*automatic(document), *RETIRED_FIELDS, *DATA_PINS):
             if key in document.get(name, ()) and key not in manifest.written()[name]:
                 del document[name][key]  # The signed manifest omits this field.
         if _has_generated_layout(tomlkit.dumps(document), whole):

@@ -1,21 +1,26 @@
 """``atoll manifest`` on the drafts and the signed manifests of earlier releases."""
 
+import asyncio
 import json
 import re
 import shutil
 import tomllib
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from atoll.__main__ import run
 from atoll.node.organiser.drafts.given import keys_of
 from atoll.node.organiser.drafts.manifest_draft import read_template
+from atoll.node.planning.live.commands import examine
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.versions import PROTOCOL, RETIRED
 from atoll.protocol.wire.identity import load_or_create_identity
 
 FIXTURES = Path(__file__).parents[3] / "fixtures"
+SIGNED = sorted([*FIXTURES.glob("v*/run.toml"), *FIXTURES.glob("v*/host/run.toml"), FIXTURES / "v2/module.toml"])
 SIGN = ["manifest", "sign", "draft.toml", "--key", "owner.key"]
 NOTE = "from an earlier atoll"
 OWN_LAYOUT = """# My run.
@@ -85,7 +90,7 @@ def test_a_draft_of_today_cannot_have_a_retired_field(capsys):
     assert "round.check no longer exists" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("file", sorted(FIXTURES.glob("v*/run.toml")), ids=lambda file: file.parent.name)
+@pytest.mark.parametrize("file", SIGNED, ids=lambda file: str(file.relative_to(FIXTURES)))
 @pytest.mark.parametrize("command", ["show", "check"])
 def test_a_signed_manifest_opens_and_names_the_upgrade(command, file, capsys):
     assert run(["manifest", command, str(file)]) == 0
@@ -121,3 +126,29 @@ def test_an_edited_manifest_makes_a_new_run_whose_data_is_pinned_again(signed, e
 
 def test_a_swarm_starts_from_a_signed_manifest_with_todays_rules():
     assert read_template("run.toml").protocol == PROTOCOL
+
+
+def test_a_typo_in_a_draft_is_not_taken_for_a_retired_field(capsys):
+    Path("draft.toml").write_text('name = "run"\nround = {chek = true, quorun = 3}\naccess.steerabl = true\n')
+    assert run(SIGN) == 3
+    assert re.findall("did you mean '(\\w+)'", capsys.readouterr().err) == ["quorum"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("weights", ["v1/state", "v2/state", "v2/export", "v8/export"])
+def test_a_new_run_continues_from_stored_weights(weights):
+    shutil.copytree((FIXTURES / weights).parent, "old")
+    start = f"old/{Path(weights).name}"
+    assert run(["manifest", "new", "-o", "draft.toml", "--force", "--init-from", start, "--data", "private"]) == 0
+    assert run(SIGN) == 0
+    assert_is_current(Path("draft.toml").read_text())
+
+
+def test_the_advice_for_an_outdated_run_names_the_upgrade(tmp_path):
+    manifest = Manifest.load("run.toml")
+    phase = Phase(manifest.run_id, manifest, manifest)
+    client = Mock(read=AsyncMock(return_value=Mock(phase=phase)))
+    verdict, tuning = asyncio.run(examine(client, tmp_path, 1.0))
+    assert tuning is None
+    assert "atoll run upgrade" in verdict.lines[0]
+    assert verdict.fields["advice"]["explanation"] == verdict.lines
