@@ -25,7 +25,7 @@ AS_PLANNED = [Home()] * 8
 QUARTER = [Home(5, 25)] * 8
 SLOW_THIRD = [Home()] * 6 + [Home(1, 10)] * 3
 CROWD = [Home()] * 32
-BY_ROUNDS = "budget.by=rounds"
+BY_STEPS = "budget.by=steps"
 UNDIVIDED = ["round.nodes=0", "round.helpers=false"]
 
 
@@ -42,7 +42,7 @@ def advice(tuning):
 
 
 @pytest.mark.slow_after(1)
-@pytest.mark.parametrize("settings", [UNDIVIDED, [BY_ROUNDS], []], ids=str)
+@pytest.mark.parametrize("settings", [UNDIVIDED, [BY_STEPS], []], ids=str)
 def test_a_run_that_goes_as_planned_is_left_alone(settings):
     tuning = tune(survey_of(planned(*settings), AS_PLANNED))
     assert (tuning.values, advice(tuning)) == ({}, "No setting is worth changing.")
@@ -54,10 +54,10 @@ def test_a_run_that_goes_as_planned_is_left_alone(settings):
     ("settings", "homes", "server"),
     [
         (UNDIVIDED, QUARTER, 100),
-        ([BY_ROUNDS], QUARTER, 100),
-        ([BY_ROUNDS], AS_PLANNED, 10),
-        ([BY_ROUNDS], CROWD, 400),
-        ([BY_ROUNDS, "round.overlap=0", "round.fragments=1"], QUARTER, 100),
+        ([BY_STEPS], QUARTER, 100),
+        ([BY_STEPS], AS_PLANNED, 10),
+        ([BY_STEPS], CROWD, 400),
+        ([BY_STEPS, "round.overlap=0", "round.fragments=1"], QUARTER, 100),
         ([*UNDIVIDED, "round.by=steps"], QUARTER, 100),
         ([], SLOW_THIRD, 100),
         ([], CROWD, 400),
@@ -126,7 +126,7 @@ def test_links_that_only_very_long_rounds_would_mend_are_left_behind():
 
 
 def test_the_server_reads_the_advice_from_the_json():
-    tuning = tune(survey_of(planned(BY_ROUNDS), QUARTER))
+    tuning = tune(survey_of(planned(BY_STEPS), QUARTER))
     found = advice_in(json.dumps(report.to_json(tuning)).encode(), 0.0)
     assert found.gain == pytest.approx(tuning.gain, abs=1e-3)
     assert f"{tuning.gain:.0%} faster if you changed the" in found.summary
@@ -154,7 +154,7 @@ def test_a_full_relay_is_named_with_a_rate_that_mends_it():
 
 
 def test_a_gain_that_costs_more_in_learning_is_refused_with_the_reason():
-    tuning = tune(survey_of(planned(BY_ROUNDS), SLOW_THIRD))
+    tuning = tune(survey_of(planned(BY_STEPS), SLOW_THIRD))
     assert tuning.values == {}
     assert tuning.fullest.merged_share > 0.95
     assert "the links of 3 nodes are too slow" in advice(tuning)
@@ -162,7 +162,7 @@ def test_a_gain_that_costs_more_in_learning_is_refused_with_the_reason():
 
 
 def test_links_that_have_lost_no_work_are_not_blamed():
-    survey = survey_of(planned(BY_ROUNDS), CROWD, done=planned(BY_ROUNDS).budget.rounds - 1)
+    survey = survey_of(planned(BY_STEPS), CROWD, done=planned(BY_STEPS).budget.rounds - 1)
     modest = [msgspec.structs.replace(one, upload=one.upload / 20) for one in survey.volunteers[:3]]
     tuning = tune(replace(survey, volunteers=[*modest, *survey.volunteers[3:]]))
     assert tuning.current.prediction.round.portions
@@ -171,12 +171,12 @@ def test_links_that_have_lost_no_work_are_not_blamed():
 
 
 def test_a_run_near_its_end_is_not_changed():
-    manifest = planned(BY_ROUNDS)
+    manifest = planned(BY_STEPS)
     assert tune(survey_of(manifest, QUARTER, done=manifest.budget.rounds - 4)).values == {}
 
 
 def test_a_recent_change_is_undone_only_for_a_large_gain():
-    first = planned(BY_ROUNDS)
+    first = planned(BY_STEPS)
     longer = with_same_budget(first, revise(first, {"round.inner_steps": 2 * first.round.inner_steps}), 0)
     survey = survey_of(longer, AS_PLANNED)
     assert WORTH < tune(survey).gain < WORTH_REVERSING
@@ -199,7 +199,7 @@ def test_a_recent_change_is_undone_only_for_a_large_gain():
     ],
 )
 def test_one_lying_node_cannot_steer_the_advice(homes, claims):
-    survey = survey_of(planned(BY_ROUNDS), homes)
+    survey = survey_of(planned(BY_STEPS), homes)
     volunteers = [msgspec.structs.replace(survey.volunteers[0], **claims), *survey.volunteers[1:]]
     lied = replace(survey, volunteers=volunteers, use=compute_use(survey.testimony.window, volunteers))
     honest, found = tune(survey), tune(lied)
@@ -223,7 +223,7 @@ def test_seats_for_identities_that_cost_nothing_come_with_a_warning(admit, count
 
 
 def test_rates_that_are_stated_too_low_are_corrected_by_the_time_of_the_averaging():
-    survey = survey_of(planned(BY_ROUNDS), AS_PLANNED)
+    survey = survey_of(planned(BY_STEPS), AS_PLANNED)
     modest = [
         msgspec.structs.replace(one, upload=one.upload / 4, download=one.download / 4) for one in survey.volunteers
     ]
@@ -253,7 +253,7 @@ def test_any_kind_of_run_gets_advice_that_it_can_take_whatever_its_nodes_claim(s
         assert applied(tuning).outer_steps > survey.testimony.window.commits[-1].outer_step
 
 
-@pytest.mark.parametrize("settings", [[BY_ROUNDS], []], ids=str)
+@pytest.mark.parametrize("settings", [[BY_STEPS], []], ids=str)
 def test_a_change_keeps_the_tokens_of_a_budget_although_slow_links_lose_some(settings):
     manifest = planned(*settings)
     tuning = tune(survey_of(manifest, SLOW_THIRD))
