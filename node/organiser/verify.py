@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from atoll.monitoring.audits import Audits, audits_of
 from atoll.monitoring.follower import Follower
-from atoll.monitoring.suspects import Suspect, describe_suspects, removal_of, suspects
+from atoll.monitoring.suspects import Suspect, describe_suspects, suspects
 from atoll.monitoring.view.page import audits_json
 from atoll.monitoring.view.sentences import describe_audits
 from atoll.node.models.catalog import local_initial
@@ -227,19 +227,19 @@ async def verify_folder(folder: Path, *, replay: bool, on_progress: OnProgress) 
 
 def _add_proofs(reports: Sequence[Verified], phase: Phase, checked: Checked, names: dict[str, str]) -> None:
     """Add each liar to the report of its stage. An invalid proof is a problem, because it accuses a peer."""
-    banned, removal = phase.manifest.access.banned, removal_of(phase.manifest)
+    banned = phase.manifest.access.banned
     for stage, one in enumerate(reports):
         own = [lie for lie in earliest(checked.lies) if lie.stage == stage]
-        one.liars = suspects(own, {}, (), names={**names, **one.names}, banned=banned, removal=removal)
+        one.liars = suspects(own, {}, (), names={**names, **one.names}, banned=banned)
     reports[0].report.problems += [Problem.at(START, "proof", message) for message in checked.faults]
 
 
 def _add_audits(reports: Sequence[Verified], phase: Phase, audits: Audits, names: dict[str, str]) -> None:
-    banned, removal = phase.manifest.access.banned, removal_of(phase.manifest)
+    banned = phase.manifest.access.banned
     for verified in reports:
         verified.audits = audits
         verified.names = names | verified.names
-        verified.findings = suspects((), {}, (), names=verified.names, banned=banned, removal=removal, audits=audits)
+        verified.findings = suspects((), {}, (), names=verified.names, banned=banned, audits=audits)
 
 
 def _stored_anchor(folder: Path, chain: Manifest) -> tuple[Anchor | None, list[Problem]]:

@@ -418,7 +418,7 @@ async def download_wanted(
     """Return weights of the session's run. The last three arguments are those of ``remote_weights.Choose``."""
     if session.phase.state == "stopped" and unconfirmed_pause(session.phase):
         print_warning(UNCONFIRMED_WEIGHTS)
-    bootstrap = session.bootstrap(bootstrap)
+    bootstrap = session.bootstrap()
     # No commit attests the state of a pause, so only the nodes can confirm it.
     is_at_pause = open_claim(session.phase) is not None and wanted.outer_step == session.phase.outer_step
     if wanted.outer_step is None or is_at_pause:
