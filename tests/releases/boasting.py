@@ -1,4 +1,4 @@
-"""Runs ``atoll``, of 0.9.0 or later, as a node that claims its tokens without stating any samples.
+"""Runs ``atoll`` as a node that claims its tokens without stating any samples.
 
 An auditor names it within a few rounds, and needs no probe for that.
 """

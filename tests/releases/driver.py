@@ -1,4 +1,4 @@
-"""Starts the commands and peers of any release, and collects their JSON output, events and web routes."""
+"""Starts commands and peers, and collects their JSON output, events and web routes."""
 
 from __future__ import annotations
 
@@ -15,12 +15,11 @@ from pathlib import Path
 from unittest import mock
 
 from ..real.harness import LOOPBACK, START, Process, until
-from .released import COMMITS, CURRENT, FIXTURES
+from .released import FIXTURES
 
 ROUNDS = 3
 DRAFT = """\
 name = "released"
-protocol = {protocol}
 [model]
 width = 8
 heads = 1
@@ -46,7 +45,7 @@ SMALL = [
     *("--preset", "demo", "--batch", 2, "--inner-steps", 5, "--set=round.silence=10"),
     *(f"--set=model.{size}" for size in ("width=8", "heads=1", "kv_heads=1", "ffn=8", "layers=2", "context=32")),
 ]
-"""The options that make a new run small. Its features are the defaults of the version that reads them."""
+"""The options that make a new run small. Its features are the defaults."""
 
 
 def free_address():
@@ -76,23 +75,20 @@ class Driver:
 
     Args:
         here: The place of the processes.
-        sources: The ``PYTHONPATH`` of each release.
-        version: The version of every process for which no other is named.
+        sources: The ``PYTHONPATH`` of the release that the processes run. By default they run this tree.
     """
 
-    def __init__(self, here, sources, version):
-        self.here, self.sources, self.version = here, sources, version
+    def __init__(self, here, sources=None):
+        self.here, self.sources = here, sources
         self.outputs = defaultdict(list)
-        self.is_first_release = version == "0.1.0"
         shutil.copy(FIXTURES["0.1.0"] / "text.txt", "text.txt")
 
-    def start(self, name, *arguments, version=None, module="atoll"):
-        version = version or self.version
-        with mock.patch.dict(os.environ, {} if version == CURRENT else {"PYTHONPATH": str(self.sources[version])}):
+    def start(self, name, *arguments, module="atoll"):
+        with mock.patch.dict(os.environ, {"PYTHONPATH": str(self.sources)} if self.sources else {}):
             return Process(self.here, name, map(str, arguments), module=[module])
 
-    def command(self, *arguments, version=None):
-        process = self.start("command", *arguments, version=version)
+    def command(self, *arguments):
+        process = self.start("command", *arguments)
         assert process.ended(START) == 0, f"{arguments}: {process.err.read_text()}"
         return process.out.read_text()
 
@@ -101,18 +97,17 @@ class Driver:
         self.outputs[label].append(json.loads(self.command(*arguments, "--json")))
         return self.outputs[label][-1]
 
-    def sign(self, protocol, quorum, more=""):
+    def sign(self, quorum, more=""):
         if "[access]" not in more:
             more += "\n[access]\n"
         if "admit" not in more:
             more = more.replace("[access]", '[access]\nadmit = "open"')
-        Path("run.toml").write_text(DRAFT.format(protocol=protocol, quorum=quorum, rounds=ROUNDS) + more)
+        Path("run.toml").write_text(DRAFT.format(quorum=quorum, rounds=ROUNDS) + more)
         self.command("manifest", "sign", "run.toml", "--key", "owner.key")
         self.json("manifest show", "manifest", "show", "run.toml")
 
     def serve(self, name, *options):
         """Start a bootstrap peer, and return it with its address."""
-        options += () if self.is_first_release else ("--http", "0")
         peer = self.start(
             name, "bootstrap", "-m", "run.toml", "--state", name, "--listen", LOOPBACK, "--json", *options
         )
@@ -120,8 +115,8 @@ class Driver:
         self.outputs["bootstrap"].append(json.loads(peer.out.read_text().splitlines()[0]))
         return peer, self.outputs["bootstrap"][-1]["address"]
 
-    def host(self, *options, maker=None, nodes=2, rounds=ROUNDS, plan=("--data", f"{HERE}/sums.jsonl")):
-        """Let the version ``maker`` plan a run in the folder ``host``, serve it, and return the server and address.
+    def host(self, *options, nodes=2, rounds=ROUNDS, plan=("--data", f"{HERE}/sums.jsonl")):
+        """Plan a run in the folder ``host``, serve it, and return the server and address.
 
         If ``rounds`` is None, the options in ``plan`` must give the budget.
         """
@@ -134,7 +129,7 @@ class Driver:
             planned += ("--tokens", rounds * nodes * 5 * 2 * 32)
         server = ("--public-name", listen, "--listen", listen, "--http", "127.0.0.1:0", "--anchor-every", 1)
         page = ("--install", "git+https://example.org/atoll", "--description", "Sums", "--contact", "example.org")
-        self.command("host", *folder, *planned, *server, *page, "--service", "systemd", version=maker)
+        self.command("host", *folder, *planned, *server, *page, "--service", "systemd")
         host = self.start("host", "host", *folder, *options, "--json")
         host.wait("its address", lambda: host.out.read_text().endswith("\n"))
         self.outputs["host"].append(json.loads(host.out.read_text()))
@@ -153,10 +148,10 @@ class Driver:
         self.outputs[label].append(until(f"a measurement by {label}", measured, START))
         return self.outputs[label][-1]
 
-    def join(self, command, name, address, *options, version=None, data=("--data", "text.txt"), module="atoll"):
+    def join(self, command, name, address, *options, data=("--data", "text.txt"), module="atoll"):
         common = ["--state", name, "--listen", LOOPBACK, "--device", "cpu", "--threads", 1, *data]
         common += ["--name", name, "--finish", "stay"] if command == "node" else []
-        return self.start(name, command, address, *common, "--log", "quiet", *options, version=version, module=module)
+        return self.start(name, command, address, *common, "--log", "quiet", *options, module=module)
 
     def browse(self, peer, is_ready):
         """Keep the answers of a peer's web API, once ``is_ready`` holds for ``/api/run``."""
@@ -179,7 +174,7 @@ class Driver:
             "/api/curve",
             "/api/losses?from=0&limit=9",
             "/api/run?limit=x",
-            *(() if self.version == "0.2.0" else ("/api/metrics",)),
+            "/api/metrics",
         ):
             status, _, text = get(route)
             self.outputs[f"GET {route}"].append({f"status_{status}": json.loads(text)})
@@ -190,11 +185,10 @@ class Driver:
             self.outputs[f"metric {name}"].append(dict(re.findall(r'(\w+)="([^"]*)"', labels)))
 
     def stop(self, role, *peers):
-        """Stop peers, and keep the events of those that run the version under test."""
+        """Stop peers, and keep their events."""
         for peer in peers:
             peer.signal(signal.SIGTERM)
         for peer in peers:
             assert peer.ended(START) == 0, peer.story()
-            events = peer.poll()  # A process reads no further events once its place has closed.
-            for event in events if peer.name not in COMMITS or peer.name == self.version else []:
+            for event in peer.poll():  # A process reads no further events once its place has closed.
                 self.outputs[f"event {event['event']} of {role}"].append(event)

@@ -1,7 +1,7 @@
-"""Prints what ``record_names`` does not see in a source tree: ``python -m tests.releases.record_api TREE > api.json``.
+"""Prints the Python interface of a source tree: ``python -m tests.releases.record_api TREE > api.json``.
 
 That is ``atoll.__all__``, the attributes that the supported classes assign to ``self``, the events with their
-fields, and the services of the Compose files. ``tests/unit/releases/test_released_api.py`` reads the result.
+fields, and the services of the Compose files. ``tests/unit/releases/test_recorded_api.py`` reads the result.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def modules(tree):
 
 
 def exports(parsed):
-    """Return ``atoll.__all__``. The records of 0.1.0 and 0.2.0 also have those of the other modules."""
+    """Return ``atoll.__all__``."""
     values = {ast.unparse(node.targets[0]): node.value for node in parsed["atoll"].body if isinstance(node, ast.Assign)}
     return {"atoll": ast.literal_eval(values["__all__"])}
 

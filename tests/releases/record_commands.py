@@ -1,6 +1,6 @@
-"""Prints the command line of the importable atoll: ``PYTHONPATH=TREE/src python tests/releases/record_commands.py``.
+"""Prints the command line of the importable atoll: ``python -m tests.releases.record_commands > commands.json``.
 
-``tests/unit/releases/test_released_commands.py`` compares the results for the releases with the current code.
+``tests/unit/releases/test_recorded_commands.py`` compares the record with the current code.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import typer.main
 
 import atoll
 from atoll.__main__ import app
-from atoll.protocol import errors
+from atoll.protocol.base import errors
 
 TREE = Path(atoll.__file__).parents[2]
 SAMPLES = {int: [2], float: [0.5]}

@@ -1,7 +1,7 @@
-"""Performs runs with a release: ``python -m tests.releases.record_outputs VERSION FOLDER [RUN ...]``.
+"""Performs runs and records their output: ``python -m tests.releases.record_outputs FOLDER [RUN ...]``.
 
 Each run leaves its files in ``FOLDER/RUN``. The fields of its output are written to ``FOLDER/RUN.json``, to be copied
-to ``tests/fixtures/vN/outputs/``.
+to ``tests/fixtures/interface/outputs/``.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import sys
 from pathlib import Path
 
 from .json_fields import fields
-from .released import extract, releases
 from .runs import RUNS, runs_in
 
 BY_CHANCE = (
@@ -32,16 +31,14 @@ BY_CHANCE = (
 """The beginnings of the labels of outputs that depend on speed or chance, so that a later run need not have them."""
 
 
-def record(version, folder, names):
-    sources = {version: extract(version, folder / "sources")}
+def record(folder, names):
     for name in names:
-        with runs_in(folder / name, sources, version) as runs:
-            getattr(runs, name)({"first": version, "second": version})
+        with runs_in(folder / name) as runs:
+            getattr(runs, name)()
         outputs = {label: found for label, found in runs.outputs.items() if not label.startswith(BY_CHANCE)}
         lines = [f"{json.dumps(label)}: {json.dumps(fields(found))}" for label, found in sorted(outputs.items())]
         (folder / f"{name}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
 if __name__ == "__main__":
-    possible = [name for name, first in RUNS.items() if sys.argv[1] in releases(first) and name != "shortened"]
-    record(sys.argv[1], Path(sys.argv[2]).resolve(), sys.argv[3:] or possible)
+    record(Path(sys.argv[1]).resolve(), sys.argv[2:] or RUNS)

@@ -1,7 +1,6 @@
-"""Small runs that call every command with ``--json``, with the code of a release or with the current code.
+"""Small runs that call every command with ``--json``.
 
-``record_outputs`` performs them with a release. ``tests/real/test_released_node.py`` performs them with the current
-code and compares.
+``record_outputs`` records the fields of their output, and ``tests/real/test_json_outputs.py`` compares with the record.
 """
 
 from __future__ import annotations
@@ -10,50 +9,26 @@ import contextlib
 import json
 import os
 import shutil
-import tomllib
 from pathlib import Path
 from unittest import mock
 
 import numpy as np
 
 from atoll.protocol.audit.book import AuditBook
-from atoll.protocol.audit.records import ShortRecord
 
 from ..real.harness import LOOPBACK, START, place, until
 from ..support.mock_hub_uploads import TOKEN, UploadHub
 from ..support.receiver import receiver
 from .driver import HERE, ROUNDS, SMALL, Driver, free_address, page_of, reach, write_rows
-from .released import CURRENT, FIXTURES, TREE
+from .released import TREE
 
-RUNS = {
-    "plain": "0.1.0",
-    "tools": "0.1.0",
-    "stages": "0.2.0",
-    "hosted": "0.3.0",
-    "steered": "0.3.0",
-    "boxes": "0.3.0",
-    "volunteers": "0.4.0",
-    "tuned": "0.4.0",
-    "counted": "0.5.0",
-    "replanned": "0.5.0",
-    "loops": "0.5.0",
-    "unattended": "0.6.0",
-    "attended": "0.7.0",
-    "converted": "0.8.0",
-    "rehearsed": "0.8.0",
-    "audited": "0.9.0",
-    "cheated": "0.9.0",
-    "earned": "0.9.0",
-    "followed": "0.10.0",
-    "shortened": "0.10.0",
-}
-"""The first release that can perform each run."""
-STAGES = 'robust = true\n[stages]\ncount = 2\n[access]\nadmit = "ticket"\n'
-TEMPLATE = (
-    "{% for m in messages %}{{ '<|user|>' if m.role == 'user' else '<|bot|>' }}{{ m.content }}<|done|>{% endfor %}"
-    "{% if add_generation_prompt %}<|bot|>{% endif %}"
-)
-"""A chat template whose markers the base model of the run ``tuned`` lacks."""
+RUNS = (
+    "plain", "tools", "stages", "hosted", "steered", "boxes", "volunteers", "replanned", "unattended", "attended",
+    "rehearsed", "audited", "cheated", "earned", "followed",
+)  # fmt: skip
+PAIR = ("first", "second")
+"""The names of a run's nodes."""
+STAGES = 'robust = true\nallowance = 1\n[stages]\ncount = 2\n[access]\nadmit = "ticket"\n'
 PLAIN_TEMPLATE = (
     "{% for m in messages %}{{ m.role[0] }}:{{ m.content }}{{ eos_token }}{% endfor %}"
     "{% if add_generation_prompt %}a:{% endif %}"
@@ -66,35 +41,8 @@ AUDITED = ("--audit", "--device", "cpu", "--every", 0, "--codec", "int2", "--ove
 SLOW_LINK = ("--max-upload", "128kbit")
 """Limits the rounds that pass while an auditor starts its trainer, and so the number of stored commits."""
 FOLLOWER = ("--listen", LOOPBACK, "--device", "cpu", "--threads", 1, "--name", "follower", "--log", "quiet")
-COUNTED_ROUNDS = 24
-"""The budget of the run ``counted``, in planned rounds."""
 SHORT_DAY = 192
 """The seconds of a day in the run ``attended``, whose server then records the attendance every two seconds."""
-CARD = """\
----
-configs:
-- config_name: default
-  data_files:
-  - split: train
-    path: "**/part-*.jsonl"
-  - split: train_extra
-    path: extra.jsonl
----
-"""
-"""A card for which the third data reader skips ``extra.jsonl`` and the folder ``__old``, and the second does not."""
-
-
-def write_quiz():
-    """Write the folder ``quiz``, with multiple choices, nested answers and two files that its card leaves out."""
-    Path("quiz/__old").mkdir(parents=True)
-    Path("quiz/README.md").write_text(CARD)
-    numbers = range(200)  # Allotments need an epoch that is longer than the largest lease, of 80 sequences.
-    choices = ({"question": f"{n}?", "choices": ["ev", "od"], "answer": n % 2} for n in numbers)
-    write_rows("quiz/part-choices.jsonl", choices)
-    nested = ({"instruction": f"{n}+", "instances": [{"input": "1", "output": str(n + 1)}]} for n in numbers)
-    write_rows("quiz/part-nested.jsonl", nested)
-    write_rows("quiz/extra.jsonl", [{"text": "In a split that is not loaded."}])
-    write_rows("quiz/__old/part-old.jsonl", [{"text": "In a folder that no pattern enters."}])
 
 
 def write_bases():
@@ -108,11 +56,6 @@ def write_bases():
 def audited_peers(folder):
     """Return the peers about which a state folder holds an auditor's record."""
     return {signed.subject for signed in AuditBook.read(folder).all()}
-
-
-def short_peers(folder):
-    """Return the peers that the records of a state folder credit with only a share of their tokens."""
-    return {signed.subject for signed in AuditBook.read(folder).all() if isinstance(signed.record, ShortRecord)}
 
 
 def has_pace(run):
@@ -140,13 +83,13 @@ def local_hub():
 
 
 class Runs(Driver):
-    """Each method performs one of :data:`RUNS`. Its argument ``versions`` gives the version of each node by name."""
+    """Each method performs one of :data:`RUNS`."""
 
-    def plain(self, versions):
-        """Train a run of protocol 1 with one node of each version, and return the nodes."""
-        self.sign(protocol=1, quorum=len(versions))
-        bootstrap, address = self.serve("bootstrap")
-        nodes = [self.join("node", name, address, version=version) for name, version in versions.items()]
+    def plain(self):
+        """Train an open run, and return the nodes."""
+        self.sign(quorum=len(PAIR))
+        bootstrap, address = self.serve("bootstrap", "--http", 0)
+        nodes = [self.join("node", name, address) for name in PAIR]
         observer = self.join("observe", "observer", address)
         for node in nodes:
             node.wait_for("checkpoint", 2 * START, outer_step=ROUNDS)
@@ -161,31 +104,24 @@ class Runs(Driver):
             observer = self.join("observe", "observer", address)
         for peer in (bootstrap, observer, *nodes):
             peer.wait_for("anchor")
-        if not self.is_first_release:
-            self.browse(
-                bootstrap, lambda run: run["state"] == "finished" and run["train_loss"] and run["validation_loss"]
-            )
-            self.json("doctor ADDRESS", "doctor", address, "--no-self-test", "--data", "text.txt", "--state", "other")
-            self.json("verify", "verify", address)
+        self.browse(bootstrap, lambda run: run["state"] == "finished" and run["train_loss"] and run["validation_loss"])
+        self.json("doctor ADDRESS", "doctor", address, "--no-self-test", "--data", "text.txt", "--state", "other")
+        self.json("verify", "verify", address)
         self.stop("a node", *nodes)
         self.stop("an observer", observer)
         self.stop("a bootstrap peer", bootstrap)
         self.json("generate", "generate", f"{nodes[0].name}/checkpoints", "--length", 4, "--device", "cpu")
-        if not self.is_first_release:
-            self.json("export", "export", nodes[0].name, "-o", "model")
+        self.json("export", "export", nodes[0].name, "-o", "model")
         return nodes
 
-    def stages(self, versions):
-        """Train a run with tickets and an archive, in one lane with a stage of each version. Return the nodes."""
-        self.sign(protocol=3, quorum=1, more=STAGES)
-        archive, address = self.serve("archive", "--archive", "--anchor-every", 1)
+    def stages(self):
+        """Train a run with tickets and an archive, in one lane of two stages. Return the nodes."""
+        self.sign(quorum=1, more=STAGES)
+        archive, address = self.serve("archive", "--http", 0, "--archive", "--anchor-every", 1)
         owner = (address, "--key", "owner.key")
         self.json("anchor delegate", "anchor", "delegate", *owner, "-o", "archive/delegation")
         invitation = self.json("ticket issue", "ticket", "issue", *owner, "--uses", 2, "--label", "lane")["invitation"]
-        nodes = [
-            self.join("node", name, invitation, "--stage", stage, version=version)
-            for stage, (name, version) in enumerate(versions.items())
-        ]
+        nodes = [self.join("node", name, invitation, "--stage", stage) for stage, name in enumerate(PAIR)]
         self.command("ticket", "issue", *owner, "--label", "revoked", "--expires", "1d")
         self.json("ticket revoke", "ticket", "revoke", *owner, "revoked")
         for stage, node in enumerate(nodes):
@@ -203,11 +139,11 @@ class Runs(Driver):
         self.json("export", "export", "archive", "-o", "model")
         return nodes
 
-    def hosted(self, versions, maker=None, options=()):
-        """Train a run of ``atoll host`` with one node of each version, extend it, and return the nodes."""
-        plan = ("--data", f"{HERE}/sums.jsonl", *options)
-        host, address = self.host("--no-observer", maker=maker, plan=plan)
-        nodes = [self.join("node", name, address, version=version, data=()) for name, version in versions.items()]
+    def hosted(self):
+        """Train a run of ``atoll host``, extend it, and return the nodes."""
+        plan = ("--data", f"{HERE}/sums.jsonl", "--audit")
+        host, address = self.host("--no-observer", plan=plan)
+        nodes = [self.join("node", name, address, data=()) for name in PAIR]
         reach([host, *nodes], ROUNDS, phase=0)
         self.steer("extend", address, "--rounds", ROUNDS, "inner.schedule_done=0.5")
         reach([host, *nodes], 2 * ROUNDS, phase=1)
@@ -219,13 +155,14 @@ class Runs(Driver):
         self.json("verify", "verify", "host")
         return nodes
 
-    def steered(self, versions, maker=None):
+    def steered(self):
         """Call every ``atoll run`` command on a hosted run with an observer. The last node is banned, with a rewind."""
+        names = (*PAIR, "third")
         scoring = ("--on-checkpoint", """/bin/sh -c "echo '{\\"score\\": 1}'" """, "--on-checkpoint-every", 1)
         # The group needs room for the quorum below, which exceeds the number of nodes.
-        plan = ("--data", f"{HERE}/sums.jsonl", f"--set=round.max_group={len(versions) + 1}")
-        host, address = self.host("--observer", "--device", "cpu", *scoring, maker=maker, plan=plan)
-        nodes = [self.join("node", name, address, version=version, data=()) for name, version in versions.items()]
+        plan = ("--data", f"{HERE}/sums.jsonl", f"--set=round.max_group={len(names) + 1}")
+        host, address = self.host("--observer", "--device", "cpu", *scoring, plan=plan)
+        nodes = [self.join("node", name, address, data=()) for name in names]
         reach([host, *nodes], ROUNDS, phase=0)
         # The quorum is out of reach, so that the run does not end before it is paused.
         self.steer("extend", address, "--rounds", 2, "inner.schedule_done=0.5", f"round.quorum={len(nodes) + 1}")
@@ -252,13 +189,13 @@ class Runs(Driver):
         self.json("verify", "verify", "host")
         return nodes
 
-    def boxes(self, versions, maker=None):
-        """Train a new run of two stages with one box of each version, and return the boxes."""
-        stages = ("--stages", 2, "--rounds", ROUNDS, "--quorum", len(versions), "--data", f"{HERE}/text.txt")
-        self.command("manifest", "new", "--admit=open", *SMALL, *stages, "--name", "released", version=maker)
-        self.command("manifest", "sign", "run.toml", "--key", "owner.key", version=maker)
-        bootstrap, address = self.serve("bootstrap")
-        boxes = [self.join("node", name, address, "--processes", 2, version=of) for name, of in versions.items()]
+    def boxes(self):
+        """Train a new run of two stages with two boxes, and return the boxes."""
+        stages = ("--stages", 2, "--rounds", ROUNDS, "--quorum", len(PAIR), "--data", f"{HERE}/text.txt")
+        self.command("manifest", "new", "--admit=open", *SMALL, *stages, "--name", "released")
+        self.command("manifest", "sign", "run.toml", "--key", "owner.key")
+        bootstrap, address = self.serve("bootstrap", "--http", 0)
+        boxes = [self.join("node", name, address, "--processes", 2) for name in PAIR]
         for box in boxes:
             box.wait_for("checkpoint", 2 * START, outer_step=ROUNDS)
             box.wait("its last stage", lambda box=box: list(box.state.glob(f"node-1/*/checkpoints/*{ROUNDS}.json")))
@@ -269,27 +206,26 @@ class Runs(Driver):
         self.json("export", "export", boxes[0].name, "-o", "model")
         return boxes
 
-    def volunteers(self, versions, maker=None, helper=None):
+    def volunteers(self):
         """Train a hosted mixture with tickets and a helper, change its weights, and pause the first node.
 
-        Two nodes get a third, because a round of two uses no helper. Returns the nodes and the helper.
+        It has three nodes, because a round of two uses no helper. Returns the nodes and the helper.
         """
-        versions = versions | ({"third": None} if len(versions) == 2 else {})
+        names = (*PAIR, "third")
         write_rows("words.jsonl", ({"text": f"{number} is {number:b} in binary."} for number in range(150)))
         plan = ("--data", f"{HERE}/sums.jsonl:3", "--data", f"{HERE}/words.jsonl:1", "--admit", "ticket")
-        plan += (f"--set=round.quorum={len(versions)}", "--set=state.chunk=1024")
-        host, address = self.host("--no-observer", "--no-helper", maker=maker, nodes=len(versions), plan=plan)
+        plan += (f"--set=round.quorum={len(names)}", "--set=state.chunk=1024")
+        host, address = self.host("--no-observer", "--no-helper", nodes=len(names), plan=plan)
         owner = (address, "--key", "host/owner.key")
         fast = self.json("ticket issue", "ticket", "issue", *owner, "--speed", 8, "--label", "fast")["invitation"]
-        usual = self.json("ticket issue", "ticket", "issue", *owner, "--uses", len(versions))["invitation"]
+        usual = self.json("ticket issue", "ticket", "issue", *owner, "--uses", len(names))["invitation"]
         common = ("--state", "helper", "--listen", LOOPBACK, "--log", "quiet")
         shutil.copy(Path(__file__).with_name("staying.py"), "staying.py")
-        helping = self.start("helper", "helper", usual, *common, version=helper, module="staying")
+        helping = self.start("helper", "helper", usual, *common, module="staying")
         helping.wait_for("digest")
         limits = ("--max-upload", "1Mbit", "--max-traffic", "1GB")
         nodes = [
-            self.join("node", name, usual if number else fast, *limits, version=version, data=())
-            for number, (name, version) in enumerate(versions.items())
+            self.join("node", name, usual if number else fast, *limits, data=()) for number, name in enumerate(names)
         ]
         reach([host, helping, *nodes], ROUNDS, phase=0)
         self.steer("extend", address, "--rounds", ROUNDS, "inner.schedule_done=0.5", "data.weights=1,3")
@@ -309,39 +245,24 @@ class Runs(Driver):
         self.json("verify", "verify", "host")
         return nodes, helping
 
-    def tuned(self, versions, maker=None):
-        """Train LoRA and the rows of a template's new markers with one node of each version, and return the nodes."""
-        shutil.copytree(TREE / "tests/fixtures/v2/export/base", "base")
-        Path("template.jinja").write_text(TEMPLATE)
-        return self._fine_tune(versions, maker, "--context", 16, "--chat-template", "template.jinja")
-
-    def rehearsed(self, versions, maker=None):
-        """Train LoRA on all rows, with rehearsal, with one node of each version, and return the nodes."""
+    def rehearsed(self):
+        """Train LoRA on all rows, with rehearsal, and return the nodes."""
         shutil.copytree(TREE / "tests/fixtures/v2/export/base", "base")
         Path("base/chat_template.jinja").write_text(PLAIN_TEMPLATE)
         context = 256  # The ordinary conversations do not fit into the base's 16 positions.
         config = json.loads(Path("base/config.json").read_text())
         Path("base/config.json").write_text(json.dumps(config | {"max_position_embeddings": context}))
-        return self._fine_tune(versions, maker, "--context", context, "--rehearse", "25%", "--set=data.hold_out=false")
-
-    def _fine_tune(self, versions, maker, *options):
-        """Train LoRA for the model in the folder ``base`` on generated conversations, and return the nodes."""
         turns = ((("user", f"reef {number}"), ("assistant", "the tide")) for number in range(100))
         write_rows("chats.jsonl", ({"messages": [{"role": role, "content": text} for role, text in t]} for t in turns))
-        model = ("--model", "base", "--lora", 2, *options)
-        rounds = ("--rounds", ROUNDS, "--quorum", len(versions), "--batch", 2, "--inner-steps", 5)
-        rounds += ("--nodes", len(versions), "--set=round.silence=10")
+        model = ("--model", "base", "--lora", 2, "--context", context, "--rehearse", "25%")
+        model += ("--set=data.hold_out=false",)
+        rounds = ("--rounds", ROUNDS, "--quorum", len(PAIR), "--batch", 2, "--inner-steps", 5)
+        rounds += ("--nodes", len(PAIR), "--set=round.silence=10")
         data = ("--data", f"{HERE}/chats.jsonl")
-        self.command("manifest", "new", "--admit=open", *model, *rounds, *data, "--name", "released", version=maker)
-        self.command("manifest", "sign", "run.toml", "--key", "owner.key", version=maker)
-        # Signing names the folders by paths of this machine, which stored files must not have. Once their files are
-        # pinned, it keeps any name.
-        signed = Path("run.toml").read_text()
-        folders = tomllib.loads(signed)["model"]
-        Path("run.toml").write_text(signed.replace(folders["tokenizer"], "tokenizer").replace(folders["name"], "base"))
-        self.command("manifest", "sign", "run.toml", "--key", "owner.key", version=maker)
-        bootstrap, address = self.serve("bootstrap")
-        nodes = [self.join("node", name, address, version=version, data=data) for name, version in versions.items()]
+        self.command("manifest", "new", "--admit=open", *model, *rounds, *data, "--name", "released")
+        self.command("manifest", "sign", "run.toml", "--key", "owner.key")
+        bootstrap, address = self.serve("bootstrap", "--http", 0)
+        nodes = [self.join("node", name, address, data=data) for name in PAIR]
         for node in nodes:
             node.wait_for("checkpoint", 2 * START, outer_step=ROUNDS)
         self.stop("a node", *nodes)
@@ -349,37 +270,12 @@ class Runs(Driver):
         self.json("export", "export", nodes[0].name, "-o", f"{HERE}/export")
         return nodes
 
-    def counted(self, versions, maker=None):
-        """Train a budget of counted tokens on the quiz, in rounds that skip outer steps. Return the nodes."""
-        write_quiz()
-        # So few files get allotments only on request. With the third reader, an epoch has 192 sequences.
-        plan = ("--data", f"{HERE}/quiz", "--set=data.reader=3", "--set=data.epoch_units=192")
-        plan += ("--overlap", 5, "--set=round.quorum=2")
-        host, address = self.host("--no-observer", maker=maker, rounds=COUNTED_ROUNDS, plan=plan)
-        # At this rate a round outlasts its five planned steps several times, and the nodes train through it.
-        nodes = [
-            self.join("node", name, address, "--max-upload", "400kbit", version=version, data=())
-            for name, version in versions.items()
-        ]
-        reach([host, *nodes], COUNTED_ROUNDS, phase=0)
-        for node in nodes:
-            node.wait_for("checkpoint", outer_step=COUNTED_ROUNDS)
-        host.wait_for("anchor", outer_step=COUNTED_ROUNDS)
-        self.json("status ADDRESS", "status", address)
-        self.stop("a node", *nodes)
-        self.stop("a host", host)
-        self.json("verify", "verify", "host")
-        return nodes
-
-    def replanned(self, versions, maker=None):
+    def replanned(self):
         """Apply ``atoll run tune`` to a live run whose nodes mostly wait for its short rounds. Return the nodes."""
         # Uncompressed updates on the slowest allowed links outlast the steps even on a busy machine.
         plan = ("--data", f"{HERE}/sums.jsonl", "--overlap", 0, "--set=round.quorum=2", "--codec", "float32")
-        host, address = self.host("--no-observer", maker=maker, rounds=2000, plan=plan)
-        nodes = [
-            self.join("node", name, address, "--max-upload", "128kbit", version=version, data=())
-            for name, version in versions.items()
-        ]
+        host, address = self.host("--no-observer", rounds=2000, plan=plan)
+        nodes = [self.join("node", name, address, "--max-upload", "128kbit", data=()) for name in PAIR]
         nodes[0].wait_for("digest", 2 * START, round=6)  # A run cannot be measured in its first rounds.
         self.measure("plan ADDRESS", "plan", address)
         tuning = self.measure("run tune", "run", "tune", address, "--key", "host/owner.key", "--yes")
@@ -390,29 +286,12 @@ class Runs(Driver):
         self.stop("a host", host)
         return nodes
 
-    def loops(self, versions, maker=None):
-        """Train a module with buffers through the Python API, with one loop of each version. Return the loops."""
-        shutil.copy(Path(__file__).with_name("own_loop.py"), "own_loop.py")
-        creator = self.start("creator", "create", version=maker, module="own_loop")
-        assert creator.ended(START) == 0, creator.story()
-        bootstrap, address = self.serve("bootstrap")
-        loops = [
-            self.start(name, "join", address, name, version=version, module="own_loop")
-            for name, version in versions.items()
-        ]
-        for loop in loops:
-            assert loop.ended(2 * START) == 0, loop.story()
-        self.stop("a loop", *loops)
-        self.stop("a bootstrap peer", bootstrap)
-        self.json("export", "export", loops[0].name, "-o", f"{HERE}/export")
-        return loops
-
-    def unattended(self, versions, maker=None):
+    def unattended(self):
         """Train a run by date until its server has tuned it, notified, answered prompts and uploaded the model.
 
         Returns the nodes.
         """
-        # A third of the rows are copies, which the fourth data reader leaves out if their original is held out.
+        # A third of the rows are copies, which the reader leaves out if their original is held out.
         numbers = [*range(2000), *range(0, 2000, 2)]
         write_rows("words.jsonl", ({"text": f"{number} is {number:b} in binary."} for number in numbers))
         write_rows("prompts.jsonl", [{"prompt": "7 is"}, {"prompt": "12 is"}])
@@ -422,11 +301,8 @@ class Runs(Driver):
             plan += ("--days", "8min", "--step-time", "500ms", "--overlap", 0)
             plan += ("--observer", "--device", "cpu", "--every", 5, "--prompts", "prompts.jsonl")
             plan += ("--notify", hook.url, "--publish", "reef/released", "--license", "mit")
-            host, address = self.host(maker=maker, rounds=None, plan=plan)
-            nodes = [
-                self.join("node", name, address, "--max-upload", "128kbit", version=version, data=())
-                for name, version in versions.items()
-            ]
+            host, address = self.host(rounds=None, plan=plan)
+            nodes = [self.join("node", name, address, "--max-upload", "128kbit", data=()) for name in PAIR]
             commit = nodes[0].wait_for("commit", 2 * START, phase=1, averaged=True)
             reach([host, *nodes], commit["outer_step"], phase=1)
             # After a change, the page has no pace until it has seen new rounds.
@@ -442,7 +318,7 @@ class Runs(Driver):
         self.json("verify", "verify", "host")
         return nodes
 
-    def attended(self, versions, maker=None):
+    def attended(self):
         """Train mixed files in a run with expected hours, with nodes that join by URL, and sign a later date.
 
         Returns the nodes.
@@ -452,11 +328,8 @@ class Runs(Driver):
         plan += ("--days", "8min", "--step-time", "500ms", "--overlap", 0)
         plan += ("--expected-hours", "mon-fri 6-23; sat,sun", "--no-auto-tune")
         with short_days(self.here):
-            host, address = self.host(maker=maker, rounds=None, plan=plan)
-            nodes = [
-                self.join("node", name, page_of(host), "--max-upload", "128kbit", version=version, data=())
-                for name, version in versions.items()
-            ]
+            host, address = self.host(rounds=None, plan=plan)
+            nodes = [self.join("node", name, page_of(host), "--max-upload", "128kbit", data=()) for name in PAIR]
             nodes[0].wait_for("digest", 2 * START, round=6)
             record = host.state / "attendance.json"
             host.wait("its attendance", lambda: record.exists() and len(json.loads(record.read_text())["slots"]) > 2)
@@ -471,35 +344,13 @@ class Runs(Driver):
         self.json("export", "export", "host", "-o", f"{HERE}/export")
         return nodes
 
-    def converted(self, versions, maker=None):
-        """Train Word documents, PDFs and a workbook with ``int2`` and traffic budgets, with nodes that join by URL.
-
-        Returns the nodes.
-        """
-        shutil.copytree(FIXTURES["0.8.0"] / "documents", "documents")
-        plan = ("--data", f"{HERE}/documents", "--codec", "int2", "--set=round.quorum=2", "--no-observer")
-        plan += ("--volunteer-traffic", "300GB", "--server-traffic", "2TB")
-        host, address = self.host(maker=maker, plan=plan)
-        nodes = [self.join("node", name, page_of(host), version=version, data=()) for name, version in versions.items()]
-        reach([host, *nodes], ROUNDS, phase=0)
-        for node in nodes:
-            node.wait_for("checkpoint", outer_step=ROUNDS)
-        host.wait_for("anchor", outer_step=ROUNDS)
-        self.json("status ADDRESS", "status", address)
-        self.browse(host, lambda run: run["state"] == "finished" and run["train_loss"])
-        self.stop("a node", *nodes)
-        self.stop("a host", host)
-        self.json("verify", "verify", "host")
-        self.json("data show", "data", "show", "documents")
-        return nodes
-
-    def audited(self, versions, maker=None):
+    def audited(self):
         """Train a padded preset on conversations until a node has passed an audit, and change the run.
 
         Returns the nodes.
         """
-        host, address = self._host_chats(maker)
-        nodes = self._pass_audit(address, versions)
+        host, address = self._host_chats()
+        nodes = self._pass_audit(address)
         self.steer("set", address, "inner.lr=0.001")
         commit = nodes[0].wait_for("commit", phase=1, averaged=True)
         reach([host, *nodes], commit["outer_step"], phase=1)
@@ -511,12 +362,12 @@ class Runs(Driver):
         self.json("verify", "verify", "host")
         return nodes
 
-    def cheated(self, versions, maker=None):
+    def cheated(self):
         """Train the run of :meth:`audited` until a third node is removed for false claims. Return all three."""
         shutil.copy(Path(__file__).with_name("boasting.py"), "boasting.py")
-        host, address = self._host_chats(maker, "--set=state.checkpoint_every=20")
+        host, address = self._host_chats("--set=state.checkpoint_every=20")
         cheat = self.join("node", "third", address, *SLOW_LINK, data=(), module="boasting")
-        nodes = self._pass_audit(address, versions)
+        nodes = self._pass_audit(address)
         assert cheat.ended(2 * START) == 3, cheat.story()
         host.wait_for("named")
         for node in nodes:
@@ -532,7 +383,7 @@ class Runs(Driver):
         self.json("export", "export", "host", "-o", f"{HERE}/export")
         return [*nodes, cheat]
 
-    def _host_chats(self, maker, *options):
+    def _host_chats(self, *options):
         """Host an audited preset with a tokenizer of 290 tokens, on conversations that share a system prompt."""
         Path("tokenizer").mkdir()
         for file in (TREE / "tests/fixtures/v2/export/base").glob("tokenizer*"):
@@ -541,29 +392,29 @@ class Runs(Driver):
         turns = ((("system", SYSTEM_PROMPT), ("user", str(n)), ("assistant", f"tide {n % 7}")) for n in range(400))
         write_rows("chats.jsonl", ({"messages": [{"role": role, "content": text} for role, text in t]} for t in turns))
         plan = ("--data", f"{HERE}/chats.jsonl", "--tokenizer", f"{HERE}/tokenizer", *AUDITED)
-        return self.host(maker=maker, rounds=2000, plan=(*plan, *options))
+        return self.host(rounds=2000, plan=(*plan, *options))
 
-    def _pass_audit(self, address, versions):
-        """Start a node of each version, and return them once one has passed an audit and all have stored that."""
-        nodes = [self.join("node", name, address, *SLOW_LINK, version=of, data=()) for name, of in versions.items()]
+    def _pass_audit(self, address):
+        """Start two nodes, and return them once one has passed an audit and all have stored that."""
+        nodes = [self.join("node", name, address, *SLOW_LINK, data=()) for name in PAIR]
         passed = nodes[0].wait("a pass", lambda: [node for node in nodes if node.all("audited")], 2 * START)[0]
         for node in nodes:
             node.wait("the record of that pass", lambda node=node: passed.peer in audited_peers(node.state))
             node.wait_for("checkpoint")
         return nodes
 
-    def earned(self, versions, maker=None):
+    def earned(self):
         """Train a run with earned seats until a stranger has passed an audit, and return the nodes.
 
         The first node is invited, and the second is the stranger.
         """
         plan = ("--data", f"{HERE}/sums.jsonl", "--admit", "earned", *AUDITED, "--set=state.checkpoint_every=100")
-        host, address = self.host(maker=maker, rounds=2000, plan=plan)
+        host, address = self.host(rounds=2000, plan=plan)
         owner = (address, "--key", "host/owner.key")
         invitation = self.json("ticket issue", "ticket", "issue", *owner, "--label", "invited")["invitation"]
         nodes = [
-            self.join("node", name, way_in, *SLOW_LINK, version=version, data=())
-            for way_in, (name, version) in zip((invitation, page_of(host)), versions.items(), strict=True)
+            self.join("node", name, way_in, *SLOW_LINK, data=())
+            for way_in, name in zip((invitation, page_of(host)), PAIR, strict=True)
         ]
         host.wait_for("seat", held=True)
         nodes[1].wait_for("audited", 2 * START)
@@ -574,28 +425,23 @@ class Runs(Driver):
         self.json("verify", "verify", "host")
         return nodes
 
-    def followed(self, versions, maker=None):
-        """Train converted mail and pages, and then the owner's next run, with nodes that follow. Return the nodes.
-
-        The folder ``waiting`` is a copy of the first node's from between the two runs.
-        """
-        shutil.copytree(FIXTURES["0.10.0"] / "letters", "letters")
+    def followed(self):
+        """Train converted mail and pages, and then the owner's next run, with nodes that follow. Return the nodes."""
+        shutil.copytree(TREE / "tests/fixtures/v11/letters", "letters")
         both = ("--set=round.quorum=2", "--no-observer", "--no-audit")
-        host, address = self.host("--http", free_address(), maker=maker, plan=("--data", f"{HERE}/letters", *both))
+        host, address = self.host("--http", free_address(), plan=("--data", f"{HERE}/letters", *both))
         nodes = [
-            self.start(name, "node", page_of(host), "--follow", "--state", f"{HERE}/{name}", *FOLLOWER, version=of)
-            for name, of in versions.items()
+            self.start(name, "node", page_of(host), "--follow", "--state", f"{HERE}/{name}", *FOLLOWER) for name in PAIR
         ]
         reach([host, *nodes], ROUNDS, phase=0)
         for node in nodes:
             node.wait_for("rest", state="waiting")
         self.json("status --state", "status", "--state", nodes[0].name)
         self.json("status ADDRESS", "status", address)
-        shutil.copytree(nodes[0].state, "waiting")
         self.stop("a host", host)
         plan = (*SMALL, "--gpu", "cpu", "--nodes", 2, "--name", "next", "--data", f"{HERE}/sums.jsonl", *both)
         plan += ("--tokens", ROUNDS * 2 * 5 * 2 * 32, "--anchor-every", 1)
-        plan += ("--admit=open", "--set=protocol=11")  # Otherwise, followers of 0.10.0 wait until they are updated.
+        plan += ("--admit=open",)
         host = self.start("next", "host", "--after", f"{HERE}/host", "--state", f"{HERE}/next", *plan, "--json")
         final = host.wait_for("digest", 3 * START, outer_step=ROUNDS)["digest"]
         self.outputs["host --after"].append(json.loads(host.out.read_text()))
@@ -607,36 +453,18 @@ class Runs(Driver):
         self.json("verify", "verify", "next")
         return nodes
 
-    def shortened(self, versions, maker=None):
-        """Train an audited run until a third node, whose updates are noise, has lost credit. Return all three.
-
-        The run only writes stored files. No test repeats it, because the next check may flag or clear that node.
-        Only atoll 0.10.0 can perform it. Later releases sign such a record only for an invited member.
-        """
-        shutil.copy(TREE / "tests/support/noisy_node.py", "noisy_node.py")
-        write_bases()
-        plan = ("--data", f"{HERE}/bases", *AUDITED, "--inner-steps", 24, "--set=state.checkpoint_every=100")
-        host, address = self.host(maker=maker, nodes=3, rounds=2000, plan=plan)
-        nodes = [self.join("node", name, address, *SLOW_LINK, version=of, data=()) for name, of in versions.items()]
-        cheat = self.join("node", "third", address, *SLOW_LINK, data=(), module="noisy_node")
-        host.wait("a short record", lambda: cheat.poll() and cheat.peer in short_peers(host.state), 2 * START)
-        self.stop("a peer", host, cheat, *nodes)
-        assert cheat.peer in short_peers(host.state / "observer"), "a later check has changed the record"
-        return [*nodes, cheat]
-
-    def tools(self, versions=None):
+    def tools(self):
         """Call the commands that need no running run."""
-        self.sign(protocol=1, quorum=1)
+        self.sign(quorum=1)
         self.json("swarm", "swarm", "-m", "run.toml", "-n", 1, "--data", "text.txt", "--device", "cpu", "-o", "swarm")
         self.json("compare", "compare", "run.toml", "--seeds", 1, "--peers", 2, "--jobs", 1, "-o", "compare")
-        if not self.is_first_release:
-            self.json("doctor", "doctor", "--no-self-test")
-            self.json("data show", "data", "show", "text.txt")
-            self.json("plan", "plan", "--preset", "60m", "--nodes", 4, "--gpu", "4090", "--up", "100Mbit")
+        self.json("doctor", "doctor", "--no-self-test")
+        self.json("data show", "data", "show", "text.txt")
+        self.json("plan", "plan", "--preset", "60m", "--nodes", 4, "--gpu", "4090", "--up", "100Mbit")
 
 
 @contextlib.contextmanager
-def runs_in(folder, sources, version=CURRENT):
+def runs_in(folder):
     folder.mkdir(parents=True, exist_ok=True)
     with contextlib.chdir(folder), place(folder) as here:
-        yield Runs(here, sources, version)
+        yield Runs(here)

@@ -1,4 +1,4 @@
-"""Runs ``atoll``, of any release, with peers that stay after the end of a run.
+"""Runs ``atoll`` with peers that stay after the end of a run.
 
 A helper has no ``--finish stay`` and leaves within half a minute. A busy machine needs longer to extend the run.
 """

@@ -166,7 +166,9 @@ class StoredRun:
         async def program(transport):
             phases, disks = PhaseLog.read(folder, self.first, signer), FolderDisks(folder)
             application = Application(invitation)
-            async with join_run(transport, signer, phases, "member", [self.server], disks, on_event, application) as run:
+            async with join_run(
+                transport, signer, phases, "member", [self.server], disks, on_event, application
+            ) as run:
                 follower = PhaseFollower(run.gossip, signer, disks, initial=initial_weights)
                 await follower.run(partial(train, follower))
 

@@ -1,7 +1,4 @@
-"""The current code opens the files that version 0.1.0 wrote (tests/fixtures/v1).
-
-The imports use the module names of that version, as a user's program would.
-"""
+"""The current code opens the files that version 0.1.0 wrote (tests/fixtures/v1)."""
 
 from __future__ import annotations
 
@@ -16,19 +13,20 @@ import numpy as np
 import pytest
 from blake3 import blake3
 
-from atoll.node import checkpoint
-from atoll.node.events import read_events
-from atoll.node.run_defaults import data_here, read_draft, verify
-from atoll.node.specs import tensor_specs
+from atoll.node.models import export as checkpoint
+from atoll.node.models.catalog import spec_of
+from atoll.node.monitor.events import read_events
+from atoll.node.organiser.drafts.manifest_draft import read_draft
+from atoll.node.organiser.drafts.manifest_verify import data_here, verify
+from atoll.protocol.averaging.replica import Replica
 from atoll.protocol.codecs import get_codec
-from atoll.protocol.commits import check_child
-from atoll.protocol.identity import load_identity
-from atoll.protocol.manifest import Manifest
-from atoll.protocol.peerbook import PeerBook
-from atoll.protocol.replica import Replica
-from atoll.protocol.state import GlobalState
-from atoll.protocol.store import Store
-from atoll.protocol.theta0 import theta0
+from atoll.protocol.diloco.global_state import GlobalState
+from atoll.protocol.libp2p.peers.peer_cache import PeerBook
+from atoll.protocol.rules import history
+from atoll.protocol.rules.commits import check_child
+from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.storage.store import Store
+from atoll.protocol.wire.identity import load_identity
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "v1"
 EXPECTED = json.loads((FIXTURES / "expected.json").read_text())
@@ -72,14 +70,14 @@ def test_a_signed_manifest_keeps_its_run_id_and_signature(file: str) -> None:
     assert data_here(tables.data, tables.model.context) is None
 
 
-def test_a_draft_is_completed_to_the_same_manifest(manifest: Manifest) -> None:
+def test_a_draft_is_completed_to_the_same_settings_under_todays_protocol(manifest: Manifest) -> None:
     completed = read_draft("draft.toml").replace(owner=manifest.owner, signature=manifest.signature)
-    assert completed.canonical() == manifest.canonical()
+    assert completed.canonical() == Manifest.from_dict(history.upgraded(manifest.model_dump())).canonical()
 
 
 def test_replaying_the_commit_log_gives_the_logged_digests(manifest: Manifest, store: Store) -> None:
     model = verify(manifest).model
-    state = GlobalState.fresh(manifest.layout, theta0(model.seed, tensor_specs(model)))
+    state = GlobalState.fresh(manifest.layout, spec_of(model).initial())
     assert state.digest().hex() == manifest.state.theta0
     replica = Replica(manifest, manifest.layout, get_codec(manifest.codec.name), state)
     entries = store.commits(HEAD)

@@ -145,7 +145,7 @@ def test_the_credits_and_events_of_a_folder_are_read(atoll, folder):
 def test_a_host_resumes_and_still_names_the_member_that_failed_its_audits():
     Path("host/peers").unlink()  # Other programs may listen on those ports by now.
     listen = free_address()
-    with runs_in(Path.cwd(), {}) as runs:
+    with runs_in(Path.cwd()) as runs:
         server = ("--public-name", listen, "--listen", listen, "--no-observer", "--json")
         host = runs.start("host", "host", "--state", "host", *server)
         address = json.loads(host.wait("its address", lambda: host.out.read_text()))["address"]

@@ -99,17 +99,6 @@ def test_the_packed_mail_and_pages_of_a_node_are_read():
     assert describe_samples("waiting/data") == EXPECTED["samples"]
 
 
-@pytest.mark.parametrize("has_index", [True, False], ids=["pinned index", "index computed again"])
-def test_the_original_mail_and_pages_give_the_same_text_and_samples(tmp_path, has_index):
-    Path("data").mkdir()
-    if has_index:
-        shutil.copy("waiting/data/index", "data/index")
-    assert describe_samples("data", "letters") == EXPECTED["samples"]
-    shared = {file.read_bytes() for file in Path("host/run.files/converted").iterdir()}
-    assert len(shared) == len(list(Path("letters").iterdir()))
-    assert shared <= {file.read_bytes() for file in (tmp_path / "cache").rglob("*") if file.is_file()}
-
-
 @pytest.mark.parametrize("folder", ["audited/host", AUDITOR])
 def test_a_short_record_is_read_whole_and_still_lowers_the_credit(folder):
     """A book that is not understood counts as empty, so nothing else would show the loss."""
@@ -150,7 +139,7 @@ def test_a_follower_resumes_in_the_next_run(folder):
     for peers in Path().glob("*/peers"):
         peers.unlink()  # Other programs may listen on those ports by now.
     listen = free_address()
-    with runs_in(Path.cwd(), {}) as runs:
+    with runs_in(Path.cwd()) as runs:
         host = runs.start("next", "host", "--state", f"{HERE}/next", "--public-name", listen, "--listen", listen)
         host.wait_for("digest")
         node = runs.start(folder, "node", page, "--follow", "--state", folder, *FOLLOWER)

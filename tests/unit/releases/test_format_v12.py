@@ -194,7 +194,7 @@ def test_a_server_resumes_with_a_page_that_only_the_new_link_opens():
         peers.unlink()  # Other programs may listen on those ports by now.
     listen, http = free_address(), free_address()
     server = ("--public-name", listen, "--listen", listen, "--http", http, "--no-observer")
-    with runs_in(Path.cwd(), {}) as runs:
+    with runs_in(Path.cwd()) as runs:
         host = runs.start("host", "host", "--state", f"{HERE}/host", *server)
         host.wait_for("digest", digest=EXPECTED["verify"]["host"]["digest"])
         host.wait("its page", lambda: f"http://{http}" in host.err.read_text())

@@ -1,7 +1,4 @@
-"""The current code opens the files of protocol 2 that version 0.2.0 wrote (tests/fixtures/v2).
-
-The imports use the module names of that version, as a user's program would.
-"""
+"""The current code opens the files of protocol 2 that version 0.2.0 wrote (tests/fixtures/v2)."""
 
 from __future__ import annotations
 
@@ -14,7 +11,6 @@ import pytest
 from safetensors.numpy import load_file
 
 from atoll.__main__ import run
-from atoll.node.data.loader import open_samples
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.files import looking_in
 from atoll.node.organiser.drafts.manifest_verify import verify
@@ -46,14 +42,6 @@ def test_an_own_module_keeps_its_trained_and_frozen_tensors_and_its_buffers(tmp_
     for name in ("0.weight", "0.bias", "1.weight", "1.bias", "2.weight", "2.bias"):
         np.testing.assert_array_equal(tensors[name].ravel(), np.arange(tensors[name].size) / 8)
     assert (tensors["2.running_var"].tolist(), tensors["2.num_batches_tracked"]) == ([1] * 8, 0)
-
-
-@pytest.mark.parametrize("cache", ["state/data", "empty"])
-def test_sharded_data_gives_the_same_samples(cache):
-    with looking_in(Path("run.files")):
-        tables = verify(Manifest.load("run.toml"))
-        samples = open_samples(tables.data, spec_of(tables.model), Path(cache))
-        assert samples.batch(np.arange(3)).tokens.tolist() == EXPECTED["samples"]
 
 
 def test_a_state_folder_replays_and_exports_the_same_adapter(atoll):

@@ -1,7 +1,4 @@
-"""The current code opens the files of protocol 3 that version 0.2.0 wrote (tests/fixtures/v3).
-
-The imports use the module names of that version, as a user's program would.
-"""
+"""The current code opens the files of protocol 3 that version 0.2.0 wrote (tests/fixtures/v3)."""
 
 from __future__ import annotations
 

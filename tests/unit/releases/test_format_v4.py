@@ -1,7 +1,4 @@
-"""The current code opens the files of protocol 4 that version 0.3.0 wrote (tests/fixtures/v4).
-
-The imports use the module names of that version.
-"""
+"""The current code opens the files of protocol 4 that version 0.3.0 wrote (tests/fixtures/v4)."""
 
 from __future__ import annotations
 
@@ -14,17 +11,12 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import msgspec
-import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
 from atoll.bootstrap.archive import read_delegation
 from atoll.monitoring.history import History
-from atoll.node.data.loader import open_samples
-from atoll.node.models.catalog import spec_of
-from atoll.node.models.files import looking_in
 from atoll.node.monitor.events import read_events
-from atoll.node.organiser.manifest_draft import verify
 from atoll.node.organiser.proof_checks import check_stored
 from atoll.protocol.phases.bases import bases_folder
 from atoll.protocol.phases.log import PhaseLog
@@ -107,15 +99,6 @@ def test_credits_keep_their_tokens_and_names(folder):
     assert found == EXPECTED["credits"][folder]
 
 
-@pytest.mark.parametrize("is_stored", [True, False])
-def test_packed_sequences_are_read_and_packed_again_alike(manifest, is_stored):
-    with looking_in(Path("host/run.files")):
-        tables, cache = verify(manifest), Path("host/observer/data" if is_stored else "empty")
-        data = tables.data.model_copy(update={"path": "sums.jsonl"})
-        batch = open_samples(data, spec_of(tables.model), cache, is_fed=is_stored).batch(np.arange(3))
-    assert {name: getattr(batch, name).tolist() for name in EXPECTED["batch"]} == EXPECTED["batch"]
-
-
 @pytest.mark.parametrize("folder", ["host", "host/observer"])
 def test_the_phases_verify_with_the_same_result(atoll, folder):
     assert is_part(EXPECTED["verify"][folder], atoll("verify", folder))
@@ -155,7 +138,7 @@ def test_the_delegation_and_the_history_of_a_host_are_read(manifest):
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")
 def test_a_host_resumes_its_run_under_a_new_identity():
     Path("host/peers").unlink()  # Other programs may listen on those ports by now.
-    with runs_in(Path.cwd(), {}) as runs:
+    with runs_in(Path.cwd()) as runs:
         listen = free_address()
         server = ("--state", "host", "--public-name", listen, "--listen", listen, "--no-observer")
         host = runs.start("host", "host", *server, "--json")

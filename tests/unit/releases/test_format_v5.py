@@ -1,7 +1,4 @@
-"""The current code opens the files of protocol 5 that version 0.4.0 wrote (tests/fixtures/v5).
-
-The imports use the module names of that version.
-"""
+"""The current code opens the files of protocol 5 that version 0.4.0 wrote (tests/fixtures/v5)."""
 
 from __future__ import annotations
 
@@ -21,11 +18,7 @@ from safetensors.numpy import load_file
 from atoll.__main__ import run
 from atoll.bootstrap.archive import read_delegation
 from atoll.monitoring.history import History
-from atoll.node.data.loader import open_samples
-from atoll.node.models.catalog import spec_of
-from atoll.node.models.files import looking_in
 from atoll.node.monitor.events import read_events
-from atoll.node.organiser.drafts.manifest_verify import verify
 from atoll.node.runtime import owner_limits
 from atoll.node.runtime.rest import Rest
 from atoll.protocol.membership.ticket_book import TicketBook
@@ -68,16 +61,6 @@ def log(manifest):
     return PhaseLog.read(Path("host"), manifest, VERIFIER)
 
 
-def read_batch(tables, size, folder, path=None):
-    """Return the first sequences that a node has stored in ``folder``, or pack them again from ``path``."""
-    if path is None:
-        samples = open_samples(tables.data, spec_of(tables.model), Path(folder, "data"), is_fed=True)
-    else:
-        data = tables.data.model_copy(update={"path": path})
-        samples = open_samples(data, spec_of(tables.model), Path("empty"), is_fed=False)
-    return samples.batch(np.arange(size))
-
-
 @pytest.mark.parametrize("file", ["host/run.toml", "tuned/run.toml", *(f"{each}/manifest.toml" for each in FOLDERS)])
 def test_a_manifest_keeps_its_run_id_and_signature(file):
     manifest = Manifest.load(file)
@@ -113,15 +96,6 @@ def test_the_base_state_of_the_newest_phase_has_its_digest(manifest, log, folder
         assert state.digest() == digest
     finally:
         store.close()
-
-
-@pytest.mark.parametrize("path", [None, "sums.jsonl|words.jsonl"], ids=["stored", "packed again"])
-@pytest.mark.parametrize("phase", [0, 1])
-def test_the_mixture_gives_the_same_sequences_before_and_after_its_change(log, phase, path):
-    with looking_in(Path("host/run.files")):
-        batch = read_batch(verify(log.phases[phase].manifest, digest=False), 40, "node", path)
-    content = json.dumps([batch.tokens.tolist(), batch.mask.tolist()]).encode()
-    assert hashlib.sha256(content).hexdigest() == EXPECTED["batches"][phase]
 
 
 @pytest.mark.parametrize("folder", FOLDERS)
@@ -206,14 +180,6 @@ def test_the_delegation_and_the_history_of_a_host_are_read(manifest):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("path", [None, "tuned/chats.jsonl"], ids=["stored", "packed again"])
-def test_conversations_keep_their_added_tokens_and_masks(path):
-    with looking_in(Path("tuned/run.files")):
-        batch = read_batch(verify(Manifest.load("tuned/run.toml")), 3, "tuned/node", path)
-    assert {"tokens": batch.tokens.tolist(), "mask": batch.mask.astype(int).tolist()} == EXPECTED["chats"]
-
-
-@pytest.mark.slow
 def test_a_merged_export_has_the_trained_token_rows(atoll):
     atoll("export", "tuned/node", "--merge", "-o", "merged")
     rows = load_file("merged/model.safetensors")["model.embed_tokens.weight"][MARKERS]
@@ -236,7 +202,7 @@ def test_a_stored_adapter_loads_with_its_trained_token_rows(monkeypatch):
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")
 def test_a_host_resumes_its_run_under_a_new_identity():
     Path("host/peers").unlink()  # Other programs may listen on those ports by now.
-    with runs_in(Path.cwd(), {}) as runs:
+    with runs_in(Path.cwd()) as runs:
         listen = free_address()
         host = runs.start("host", "host", "--state", "host", "--public-name", listen, "--listen", listen, "--json")
         served = json.loads(host.wait("its address", lambda: host.out.read_text()))

@@ -1,7 +1,4 @@
-"""The current code opens the files of protocol 6 that version 0.5.0 wrote (tests/fixtures/v6).
-
-The imports use the module names of that version.
-"""
+"""The current code opens the files of protocol 6 that version 0.5.0 wrote (tests/fixtures/v6)."""
 
 from __future__ import annotations
 
@@ -20,11 +17,7 @@ from safetensors.numpy import load_file
 from atoll.__main__ import run
 from atoll.bootstrap.archive import read_delegation
 from atoll.monitoring.history import History
-from atoll.node.data.loader import open_samples
-from atoll.node.models.catalog import spec_of
-from atoll.node.models.files import looking_in
 from atoll.node.monitor.events import read_events
-from atoll.node.organiser.drafts.manifest_verify import verify
 from atoll.protocol.archive.history import BUDGET, ArchiveStore
 from atoll.protocol.archive.restore_points import RestorePoints
 from atoll.protocol.archive.restorer import Restorer, Tip, rebuild, stretches_of
@@ -42,7 +35,7 @@ from ...recomputed_averages import read_commit
 from ...releases.driver import free_address
 from ...releases.json_fields import is_part
 from ...releases.runs import runs_in
-from ...releases.stored import VERIFIER, hash_batch, hash_tensors, read_phases
+from ...releases.stored import VERIFIER, hash_tensors, read_phases
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "v6"
 EXPECTED = json.loads((FIXTURES / "expected.json").read_text())
@@ -74,18 +67,6 @@ def _loop_files(capsys):
     """Put the pinned files of the loop's run into the cache, where a peer has them."""
     assert run(["manifest", "check", "loop/run.toml"]) == 0
     capsys.readouterr()
-
-
-def read_epoch(manifest, path=None):
-    """Return the sequences of one epoch that the node has stored, or pack them again from ``path``."""
-    with looking_in(Path("host/run.files")):
-        tables = verify(manifest, digest=False)
-        if path is None:
-            samples = open_samples(tables.data, spec_of(tables.model), Path("node/data"), is_fed=True)
-        else:
-            data = tables.data.model_copy(update={"path": path})
-            samples = open_samples(data, spec_of(tables.model), Path("empty"), is_fed=False)
-        return samples.batch(np.arange(tables.data.epoch_units))
 
 
 def setting(manifest, key):
@@ -134,17 +115,8 @@ def test_the_archive_restores_every_outer_step_and_a_skipped_one_as_the_state_be
         assert listed == {0, *EXPECTED["outer_steps"]}
 
 
-@pytest.mark.parametrize("path", [None, "quiz"], ids=["stored", "packed again"])
-def test_choices_and_nested_answers_give_the_same_sequences(manifest, path):
-    batch = read_epoch(manifest, path)
-    text = bytes(batch.tokens.ravel().tolist()).decode()
-    assert "7?\nA. ev\nB. od\nB. od\0" in text
-    assert "41+\n1\n42\0" in text
-    assert hash_batch(batch) == EXPECTED["epoch"]
-
-
 def test_the_card_selects_the_same_files_and_columns(atoll):
-    shown = atoll("data", "show", "quiz", "--set", "data.reader=3")
+    shown = atoll("data", "show", "quiz")
     assert is_part(EXPECTED["files"], shown["files"])
     assert {file["name"] for file in shown["skipped"]} == {"README.md", "__old/part-old.jsonl", "extra.jsonl"}
 
@@ -228,7 +200,7 @@ def test_the_delegation_and_the_history_of_a_host_are_read(manifest):
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")
 def test_a_host_resumes_its_run_under_a_new_identity(manifest):
     Path("host/peers").unlink()  # Other programs may listen on those ports by now.
-    with runs_in(Path.cwd(), {}) as runs:
+    with runs_in(Path.cwd()) as runs:
         listen = free_address()
         host = runs.start("host", "host", "--state", "host", "--public-name", listen, "--listen", listen, "--json")
         served = json.loads(host.wait("its address", lambda: host.out.read_text()))

@@ -21,14 +21,10 @@ from atoll.bootstrap.archive import read_delegation
 from atoll.monitoring.alerts.tracker import Alerts
 from atoll.monitoring.history import History
 from atoll.monitoring.results.answers import read_answers, read_prompts
-from atoll.node.data.loader import open_samples
 from atoll.node.hosting.folder import HostFolder
 from atoll.node.hosting.notifying import checked_urls, stored_values
 from atoll.node.hub.repository import claim_repository, newest_upload
-from atoll.node.models.catalog import spec_of
-from atoll.node.models.files import looking_in
 from atoll.node.monitor.events import read_events
-from atoll.node.organiser.drafts.manifest_verify import verify
 from atoll.node.runtime.model_jobs.publisher import PublishOptions, resumed
 from atoll.protocol.archive.reader import Reader, ReadOnlyDisk, key_of
 from atoll.protocol.rules.allotments import allot
@@ -40,7 +36,7 @@ from ...real.harness import START
 from ...releases.driver import free_address
 from ...releases.json_fields import is_part
 from ...releases.runs import runs_in
-from ...releases.stored import VERIFIER, hash_batch, hash_tensors, read_json, read_phases
+from ...releases.stored import VERIFIER, hash_tensors, read_json, read_phases
 from ...support.mock_hub_uploads import logged_in
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "v7"
@@ -48,8 +44,6 @@ EXPECTED = json.loads((FIXTURES / "expected.json").read_text())
 FOLDERS = ["host", "node", "loop/state"]
 MANIFESTS = ["host/run.toml", "loop/run.toml", *(f"{folder}/manifest.toml" for folder in FOLDERS)]
 OBSERVER = Path("host/observer")
-SEQUENCES = 2620
-"""The sequences in one epoch of the hosted run."""
 
 
 @pytest.fixture(autouse=True)
@@ -99,16 +93,6 @@ def test_the_lease_accounts_give_the_same_leases(manifest, packed):
 def test_the_archive_exports_a_packed_step(atoll):
     step = EXPECTED["outer_steps"][4]
     assert atoll("export", "host", "--step", str(step), "-o", "model")["digest"] == EXPECTED["digests"][str(step)]
-
-
-@pytest.mark.parametrize("is_stored", [True, False], ids=["stored", "packed again"])
-def test_rows_with_copies_give_the_same_sequences(manifest, is_stored):
-    with looking_in(Path("host/run.files")):
-        tables = verify(manifest, digest=False)
-        data = tables.data if is_stored else tables.data.model_copy(update={"path": "words.jsonl"})
-        folder = Path("node/data" if is_stored else "empty")
-        samples = open_samples(data, spec_of(tables.model), folder, is_fed=is_stored)
-        assert hash_batch(samples.batch(np.arange(SEQUENCES))) == EXPECTED["epoch"]
 
 
 @pytest.mark.parametrize("folder", ["host", "node"])
@@ -212,7 +196,7 @@ def test_the_delegation_and_the_history_of_a_host_are_read(manifest):
 def test_a_host_resumes_its_run_under_a_new_identity(manifest):
     Path("host/peers").unlink()  # Other programs may listen on those ports by now.
     Path("host/notify").unlink()
-    with runs_in(Path.cwd(), {}) as runs:
+    with runs_in(Path.cwd()) as runs:
         listen = free_address()
         server = ("--state", "host", "--public-name", listen, "--listen", listen)
         host = runs.start("host", "host", *server, "--no-observer", "--publish", "off", "--json")

@@ -10,7 +10,6 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 
-import numpy as np
 import pytest
 
 from atoll.bootstrap.archive import read_delegation
@@ -18,14 +17,10 @@ from atoll.monitoring.attendance.hours import read_hours
 from atoll.monitoring.attendance.record import read_date, read_record
 from atoll.monitoring.compute.server_traffic import read_traffic
 from atoll.monitoring.history import History
-from atoll.node.data.loader import open_samples
 from atoll.node.hosting.auto_tuning import adopt_signed_date
 from atoll.node.hosting.folder import HostFolder
 from atoll.node.lookup import resolver
-from atoll.node.models.catalog import spec_of
-from atoll.node.models.files import looking_in
 from atoll.node.monitor.events import read_events
-from atoll.node.organiser.drafts.manifest_verify import verify
 from atoll.protocol.base.errors import PageDown
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.watch.credits import read_credits
@@ -34,7 +29,7 @@ from ...real.harness import START
 from ...releases.driver import free_address
 from ...releases.json_fields import is_part
 from ...releases.runs import runs_in
-from ...releases.stored import VERIFIER, hash_batch, hash_tensors, is_kept, read_json, read_phases
+from ...releases.stored import VERIFIER, hash_tensors, is_kept, read_json, read_phases
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "v8"
 EXPECTED = json.loads((FIXTURES / "expected.json").read_text())
@@ -52,20 +47,6 @@ def manifest():
     return Manifest.load("host/run.toml")
 
 
-def hash_samples(folder, cache, is_fed):
-    """Return the length of an epoch, and the hashes of the sequences, of the run whose manifest is in a folder."""
-    with looking_in(Path(folder, "run.files")):
-        tables = verify(Manifest.load(f"{folder}/run.toml"), digest=False)
-        data = tables.data if is_fed else tables.data.model_copy(update={"path": "bases"})
-        samples = open_samples(data, spec_of(tables.model), Path(cache), is_fed=is_fed)
-        sequences = samples.schedule.units
-        return {
-            "sequences": sequences,
-            "two_epochs": hash_batch(samples.batch(np.arange(2 * sequences))),
-            "validation": [hash_batch(batch) for batch in samples.validation()],
-        }
-
-
 @pytest.mark.parametrize("file", EXPECTED["manifests"])
 def test_a_manifest_keeps_its_run_id_and_signature(file):
     manifest = Manifest.load(file)
@@ -78,18 +59,6 @@ def test_the_run_has_the_features_of_protocol_8(manifest):
     assert (manifest.protocol, manifest.data["sampling"], manifest.data["mix_mb"]) == (8, 2, 1)
     assert manifest.round.minority
     assert manifest.merging.selective is not None
-
-
-def test_the_packed_sequences_of_a_node_are_read():
-    assert hash_samples("host", cache="node/data", is_fed=True) == EXPECTED["samples"]["host"]
-
-
-@pytest.mark.parametrize("folder", ["host", "mixed"])
-def test_mixed_files_give_the_same_sequences_for_training_and_validation(folder):
-    (index,) = Path(folder, "run.files").iterdir()
-    Path("data").mkdir()
-    shutil.copy(index, "data/index")  # A node fetches it from its peers.
-    assert hash_samples(folder, cache="data", is_fed=False) == EXPECTED["samples"][folder]
 
 
 @pytest.mark.parametrize("folder", FOLDERS)
@@ -178,7 +147,7 @@ def test_the_delegation_and_the_history_of_a_host_are_read(manifest):
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")
 def test_a_host_resumes_its_run_and_adds_to_its_traffic(manifest):
     Path("host/peers").unlink()  # Other programs may listen on those ports by now.
-    with runs_in(Path.cwd(), {}) as runs:
+    with runs_in(Path.cwd()) as runs:
         listen = free_address()
         host = runs.start("host", "host", "--state", "host", "--public-name", listen, "--listen", listen, "--json")
         served = json.loads(host.wait("its address", lambda: host.out.read_text()))

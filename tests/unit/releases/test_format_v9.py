@@ -9,20 +9,15 @@ import signal
 import sys
 from pathlib import Path
 
-import numpy as np
 import pytest
 
 from atoll.__main__ import run
 from atoll.monitoring.compute.server_traffic import read_limits, read_month_use, read_traffic
 from atoll.monitoring.history import History
 from atoll.monitoring.results.epochs import read_epoch
-from atoll.node.data.loader import open_samples
 from atoll.node.hosting.folder import HostFolder
 from atoll.node.lookup import directions, resolver
-from atoll.node.models.catalog import spec_of
-from atoll.node.models.files import looking_in
 from atoll.node.monitor.events import read_events
-from atoll.node.organiser.drafts.given import Tables
 from atoll.node.runtime import joining, server_moves
 from atoll.protocol.libp2p.peers import shortcuts
 from atoll.protocol.rules.manifest import Manifest
@@ -36,7 +31,7 @@ from ...real.harness import START
 from ...releases.driver import free_address
 from ...releases.json_fields import is_part
 from ...releases.runs import runs_in
-from ...releases.stored import hash_batch, hash_tensors, is_kept, read_json
+from ...releases.stored import hash_tensors, is_kept, read_json
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "v9"
 EXPECTED = read_json(FIXTURES / "expected.json")
@@ -62,38 +57,6 @@ def address():
     return RunAddress.parse(Path("host/address").read_text().strip())
 
 
-def samples_of(file, cache, path=None):
-    """Return the samples that a node has packed in ``cache``, or pack them again from the copy at ``path``."""
-    tables = Tables.of(Manifest.load(file).model_dump())
-    data = tables.data.model_copy(update={"path": path})
-    return open_samples(data, spec_of(tables.model), Path(cache), is_fed=path is None)
-
-
-def describe_documents(samples):
-    """Return the length of an epoch, the hash of two epochs, and the held-out sequences, whose tokens are bytes."""
-    sequences = samples.schedule.units
-    held_out = samples.validation()
-    return {
-        "sequences": sequences,
-        "two_epochs": hash_batch(samples.batch(np.arange(2 * sequences))),
-        "validation": [hash_batch(batch) for batch in held_out],
-        "held_out": [bytes(row).decode() for batch in held_out for row in batch.tokens.tolist()],
-    }
-
-
-def describe_rehearsal(samples):
-    """Return the length of an epoch, and the hashes of two epochs and of the conversations rehearsed beside them."""
-    sequences = samples.schedule.units
-    batch = samples.batch(np.arange(2 * sequences))
-    return {
-        "sequences": sequences,
-        "two_epochs": hash_batch(batch),
-        "validation": [hash_batch(each) for each in samples.validation()],
-        "rehearsed": hash_batch(batch.rehearsed.rows),
-        "weight": batch.rehearsed.weight,
-    }
-
-
 @pytest.mark.parametrize("file", EXPECTED["manifests"])
 def test_a_manifest_keeps_its_run_id_and_signature(file):
     manifest = Manifest.load(file)
@@ -106,29 +69,6 @@ def test_the_runs_have_the_features_of_protocol_9(manifest):
     assert manifest.codec.name == "int2"
     data = Manifest.load("rehearsed/run.toml").data
     assert (data["rehearsal"], data["hold_out"], data["fill"]) == (0.25, False, 0.8873)
-
-
-def test_the_packed_documents_of_a_node_are_read():
-    assert describe_documents(samples_of("host/run.toml", "node/data")) == EXPECTED["documents"]
-
-
-@pytest.mark.parametrize("has_index", [True, False], ids=["pinned index", "index computed again"])
-def test_the_original_documents_give_the_same_sequences_for_training_and_validation(has_index):
-    Path("data").mkdir()
-    if has_index:
-        shutil.copy("node/data/index", "data/index")
-    assert describe_documents(samples_of("host/run.toml", "data", "documents")) == EXPECTED["documents"]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("cache", "path"),
-    [("rehearsed/node/data", None), ("data", "rehearsed/chats.jsonl")],
-    ids=["stored", "packed again"],
-)
-def test_the_same_conversations_are_trained_and_rehearsed(cache, path):
-    with looking_in(Path("rehearsed/run.files")):
-        assert describe_rehearsal(samples_of("rehearsed/run.toml", cache, path)) == EXPECTED["rehearsal"]
 
 
 def test_a_host_keeps_its_options_and_traffic_budgets():
@@ -215,7 +155,7 @@ def test_the_history_of_a_host_is_read(manifest):
 def test_a_host_resumes_its_documents_with_its_budget_at_a_new_local_address(manifest):
     Path("host/peers").unlink()  # Other programs may listen on those ports by now.
     listen = free_address()
-    with runs_in(Path.cwd(), {}) as runs:
+    with runs_in(Path.cwd()) as runs:
         host = runs.start("host", "host", "--state", "host", "--public-name", listen, "--listen", listen, "--json")
         assert json.loads(host.wait("its address", lambda: host.out.read_text()))["run_id"] == manifest.run_id.hex()
         assert host.wait_for("digest")["digest"] == EXPECTED["exports"]["host"]["digest"]

@@ -171,7 +171,9 @@ def test_a_stored_run_is_upgraded_trains_on_and_verifies(version, tmp_path, monk
     phase = read_phases([server], first)[0].newest
     assert (phase.previous.id, phase.manifest.protocol, phase.first.run_id) == (outdated.id, PROTOCOL, first.run_id)
     assert (phase.outer_step, phase.bases[0].tokens) == (outer_step, before.metadata.tokens)
-    states = [read_base(server, chain, base.digest) for chain, base in zip(phase.manifest.chains, phase.bases, strict=True)]
+    states = [
+        read_base(server, chain, base.digest) for chain, base in zip(phase.manifest.chains, phase.bases, strict=True)
+    ]
     np.testing.assert_array_equal(np.concatenate([state.params for state in states]), before.params)
     assert phase.manifest.whole_digest(outer_step, [state.digest() for state in states]).hex() == before.metadata.digest
     has_momentum = outdated.manifest.outer.momentum > 0

@@ -1,19 +1,19 @@
-"""Every command, flag, argument, environment variable and exit code of each release still works."""
+"""Every recorded command, flag, argument, environment variable and exit code still works."""
 
 from __future__ import annotations
 
 import json
-from pathlib import Path
 
 import pytest
 
 from atoll.__main__ import run
 
 from ...releases import record_commands
+from ...releases.released import INTERFACE
 
-FIXTURES = Path(__file__).parents[2] / "fixtures"
-RELEASES = {path.parent.name: json.loads(path.read_text()) for path in sorted(FIXTURES.glob("*/commands.json"))}
-COMMANDS = [(release, name) for release, recorded in RELEASES.items() for name in recorded["commands"]]
+RECORDED = json.loads((INTERFACE / "commands.json").read_text())
+REMOVED = {}
+"""The recorded options that are gone, by command. CHANGELOG.md has an upgrade step for each."""
 
 
 @pytest.fixture(scope="module")
@@ -49,15 +49,18 @@ def differences(released, parameter, context):
                 yield f"reads {text} as {parsed!r}"
 
 
-@pytest.mark.parametrize(("release", "name"), COMMANDS)
-def test_a_released_command_accepts_its_flags_arguments_and_variables(current, release, name):
+@pytest.mark.parametrize("name", RECORDED["commands"])
+def test_a_command_accepts_its_flags_arguments_and_variables(current, name):
     command = current[name]
     context = command.context_class(command)
     options = {flag: each for each in command.params if each.param_type_name == "option" for flag in each.opts}
     arguments = iter(each for each in command.params if each.param_type_name == "argument")
     problems, matched = [], []
-    for released in RELEASES[release]["commands"][name]:
+    for released in RECORDED["commands"][name]:
         label = released.get("argument") or released["flags"][0]
+        if label in REMOVED.get(name, ()):
+            assert label not in options
+            continue
         parameter = next(arguments, None) if "argument" in released else options.get(label)
         matched.append(parameter)
         found = ["is gone"] if parameter is None else differences(released, parameter, context)
@@ -68,22 +71,15 @@ def test_a_released_command_accepts_its_flags_arguments_and_variables(current, r
 
 @pytest.mark.slow
 @pytest.mark.parametrize("flag", ["-h", "--help"])
-def test_every_released_command_has_help(flag, capsys):
-    for name in {name for _, name in COMMANDS}:
+def test_every_command_has_help(flag, capsys):
+    for name in RECORDED["commands"]:
         assert run([*name.split()[1:], flag]) == 0
         assert name in capsys.readouterr().out
 
 
-@pytest.fixture(scope="module")
-def variables():
-    return set(record_commands.variables())
+def test_the_variables_are_still_named_in_the_sources():
+    assert set(RECORDED["variables"]) - set(record_commands.variables()) == set()
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_released_variables_are_still_named_in_the_sources(release, variables):
-    assert set(RELEASES[release]["variables"]) <= variables
-
-
-@pytest.mark.parametrize("release", RELEASES)
-def test_each_released_error_keeps_its_exit_code(release):
-    assert RELEASES[release]["exit_codes"].items() <= record_commands.exit_codes().items()
+def test_each_error_keeps_its_exit_code():
+    assert RECORDED["exit_codes"].items() <= record_commands.exit_codes().items()

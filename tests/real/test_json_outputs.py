@@ -1,0 +1,78 @@
+"""Real runs still print every recorded field of ``--json``, of events, of the web routes and of the metrics."""
+
+from __future__ import annotations
+
+import json
+import sys
+
+import pytest
+
+from atoll.node.organiser.exports.saved_weights import read_weights
+from atoll.protocol.rules.versions import RETIRED
+
+from ..releases.driver import ROUNDS
+from ..releases.json_fields import lost
+from ..releases.record_outputs import BY_CHANCE
+from ..releases.released import INTERFACE
+from ..releases.runs import RUNS, runs_in
+from .harness import disagreements
+
+pytestmark = [
+    pytest.mark.cold,
+    pytest.mark.slow,
+    pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc"),
+]
+REMOVED = tuple(f".{key} is gone" for key in RETIRED)
+"""The recorded fields that are gone: those of a manifest's tables that only earlier protocols have."""
+CHECKED_APART = ("plain", "boxes", "steered", "cheated")
+
+
+def perform(name, folder):
+    """Perform a run, check that its output has the recorded fields and that it verifies, and return its nodes."""
+    with runs_in(folder) as runs:
+        nodes = getattr(runs, name)()
+    problems = []
+    for label, recorded in json.loads((INTERFACE / f"outputs/{name}.json").read_text()).items():
+        if label in runs.outputs:
+            problems += lost(recorded, runs.outputs[label], label)
+        elif not label.startswith(BY_CHANCE):
+            problems.append(f"{label} is gone")
+    assert [problem for problem in problems if not problem.endswith(REMOVED)] == []
+    assert all(verified["ok"] for verified in runs.outputs["verify"])
+    return nodes
+
+
+def test_an_open_run_keeps_its_fields(tmp_path):
+    nodes = perform("plain", tmp_path)
+    assert disagreements(nodes) == []
+    for node in nodes:
+        assert {event["outer_step"] for event in node.all("digest")} == set(range(ROUNDS + 1))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", [name for name in RUNS if name not in CHECKED_APART])
+def test_a_run_keeps_its_fields(name, tmp_path):
+    nodes = perform(name, tmp_path)
+    assert [event for node in nodes or () for event in node.all("lie")] == []
+
+
+@pytest.mark.long
+def test_boxes_keep_their_fields_and_hold_the_same_model(tmp_path):
+    first, second = (read_weights(box.state).metadata for box in perform("boxes", tmp_path))
+    assert (first.outer_step, first.digest) == (ROUNDS, second.digest)
+
+
+@pytest.mark.long
+def test_a_pause_a_ban_and_a_rewind_keep_their_fields(tmp_path):
+    nodes = perform("steered", tmp_path)
+    assert len({node.all("digest", outer_step=ROUNDS + 2)[-1]["digest"] for node in nodes}) == 1
+    # A commit may have skipped the step of the rewind.
+    step = max(event["outer_step"] for event in nodes[1].all("digest") if event["outer_step"] <= ROUNDS + 1)
+    assert nodes[0].last("digest")["digest"] == nodes[1].all("digest", outer_step=step)[0]["digest"]
+
+
+@pytest.mark.long
+def test_the_removal_of_a_cheat_keeps_its_fields(tmp_path):
+    *nodes, cheat = perform("cheated", tmp_path)
+    assert cheat.last("audited")["removed"]
+    assert [event for node in nodes for event in node.all("audited") if event["failures"]] == []
