@@ -110,7 +110,7 @@ class DataFeed:
         self._sizes = self._index.sizes()
         self._schedule = schedule_of(session.data, self._index, session.model)
         self._group_size = max(FEW_PARTS, *(source.group_size for source in self._schedule.sources))
-        self._interleavings = [source.interleaving for source in self._schedule.sources if source.interleaving]
+        self._interleavings = [source.interleaving for source in self._schedule.sources]
         mixed = [interleaving.bytes_at_once(self._group_size) for interleaving in self._interleavings]
         self._bytes_at_once = max([*self._sizes, *mixed])
         """What must be fetched of a source before training goes on at another place in it."""
