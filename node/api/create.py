@@ -30,6 +30,7 @@ from atoll.node.organiser.drafts.settings import as_tables, as_values, refuse_re
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import ManifestError, NonFinite, StateError, UsageError
 from atoll.protocol.codecs import DENSITIES, CodecName, has_density
+from atoll.protocol.codecs.sparse import NEW_DENSITY
 from atoll.protocol.diloco.robust import FEWEST
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.tables.values import Scalar
@@ -219,6 +220,8 @@ def _run_settings(
     given = given.with_features()
     if peers is not None:
         given = given.with_group(peers)
+    if has_density(given.values.get("codec.name")):
+        given = given.with_defaults({"codec.density": NEW_DENSITY})
     if not is_batch_known and "round.inner_steps" in given.values:
         room = 4 * given.values["round.inner_steps"] * LARGEST_BATCH
         given = given.with_defaults({"round.weight_cap": room, "round.max_lease": room})

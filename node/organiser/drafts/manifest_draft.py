@@ -227,7 +227,7 @@ def read_draft(path: str | os.PathLike[str], data: Paths | None = None, *, diges
     with naming(path):
         written = with_tickets(read_toml(read_manifest_file(path)))
         raw = as_current(written).tables
-    if raw == written and "protocol" in raw and not automatic(raw):
+    if raw == written and not automatic(raw):
         return Manifest.load(path)
     raw = located_tables(raw, files_beside(Path(path)))
     if data is not None and isinstance(table := raw.get("data"), dict) and "path" in table:

@@ -85,3 +85,12 @@ def test_dtype_and_chat_are_checked(sign, tmp_path, capsys):
 def test_a_new_run_balances_its_experts(sign, tmp_path):
     experts = tiny_models.write_model(tmp_path / "experts", "qwen3_moe")
     assert sign("--model", experts).model["router_aux_loss_coef"] == 0.001
+
+
+@pytest.mark.slow
+def test_a_trained_mixture_of_experts_continues_in_stages(sign, tmp_path):
+    first = sign("--model", tiny_models.write_model(tmp_path / "experts", "qwen3_moe"))
+    finish(first, tmp_path / "checkpoint")
+    second = sign("--init-from", "checkpoint", "--stages", "2", name="second")
+    assert second.model["stage_hashes"].count(",") == 1
+    assert run(["manifest", "check", "second.toml"]) == 0

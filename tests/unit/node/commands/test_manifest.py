@@ -23,11 +23,6 @@ from atoll.protocol.wire.identity import load_identity
 SMALL = {"width": 16, "layers": 1, "heads": 2, "kv_heads": 2, "ffn": 24, "context": 16}
 
 
-def without_losses(warnings: str) -> str:
-    """A manifest that names no sampling holds out the last files of this corpus, and is told so."""
-    return "".join(line for line in without_epochs(warnings).splitlines(True) if "never trains on" not in line)
-
-
 def without_epochs(warnings: str) -> str:
     """The texts of these tests are so short that every run repeats them."""
     return re.sub(r".*passes over its data.*\n", "", warnings)
@@ -287,8 +282,7 @@ def test_what_follows_from_a_change_after_signing(hand: Path, corpus: Path, caps
     """Whoever changes a signed manifest is told how to have it computed once more."""
     sign = ["manifest", "sign", str(hand), "--key", str(hand.with_name("k"))]
     assert run(sign) == 0
-    (warning,) = without_epochs(capsys.readouterr().err).splitlines()
-    assert "never trains on" in warning  # A manifest that names no sampling has that of the first release.
+    assert without_epochs(capsys.readouterr().err) == ""
     hand.write_text(hand.read_text().replace("width = 32", "width = 48"))
     assert run(sign) == 3
     remedy = 'write parameters = "auto", chunk = "auto", theta0 = "auto" in [state], and sign again'
@@ -308,7 +302,7 @@ def test_what_follows_from_a_change_after_signing(hand: Path, corpus: Path, caps
     pinned = Manifest.load(hand).data["files"]
     hand.write_text(re.sub(r"^(files|count) = .*$", r'\1 = "auto"', hand.read_text(), flags=re.MULTILINE))
     assert run(sign) == 0
-    assert without_losses(capsys.readouterr().err) == ""
+    assert without_epochs(capsys.readouterr().err) == ""
     assert Manifest.load(hand).data["files"] != pinned
 
     hand.write_text(hand.read_text().replace("inner_steps = 20", "inner_steps = 5"))
@@ -351,13 +345,6 @@ def test_values_that_signing_replaces_are_told(tmp_path: Path, capsys: pytest.Ca
     assert "codec.rank = 8 (it was 0)" in capsys.readouterr().out
 
 
-def test_a_name_that_older_releases_refuse_is_signed_with_a_warning(tmp_path, capsys):
-    path = tmp_path / "reef.toml"
-    path.write_text(draft(new_manifest("reef \U0001fabc")), encoding="utf-8")
-    assert run(["manifest", "sign", str(path), "--key", str(tmp_path / "k")]) == 0
-    assert "(U+1FABC), for which atoll 0.7.0" in capsys.readouterr().err
-
-
 def test_only_what_a_manifest_has_can_be_left_open(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "reef.toml"
     path.write_text(draft(new_manifest("reef")).replace("quorum = 2", 'quorun = "auto"'))
@@ -387,7 +374,7 @@ def test_signing_a_short_manifest_keeps_its_text(hand: Path, capsys: pytest.Capt
     hand.chmod(0o640)
     assert run(["manifest", "sign", str(hand), "--key", str(key)]) == 0
     out = capsys.readouterr().out
-    for part in ("state.theta0", "data.files", "round.max_lease", "outer.lr"):
+    for part in ("protocol", "state.theta0", "data.files", "round.max_lease", "outer.lr"):
         assert part in out
     text = hand.read_text()
     for kept in ("# my run\n", 'name = "hand" # the name\n', "width = 32   # narrow\n", "# end of model\n"):
@@ -453,7 +440,7 @@ def test_check_tells_what_signing_would_say(
     found = []
     for command in (["check", str(path)], ["sign", str(path), "--key", str(tmp_path / "k")]):
         code = run(["manifest", *command])
-        found.append((code, without_losses(capsys.readouterr().err)))
+        found.append((code, without_epochs(capsys.readouterr().err)))
     assert expected in found[0][1]
     assert found[0][0] == 3
     assert found[1] == ((0, "") if "signing" in expected else found[0])

@@ -13,7 +13,8 @@ from atoll.node.organiser.drafts.manifest_draft import read_draft
 from tests.support import tiny_models
 
 HOME = "--preset 150m --nodes 12 --gpu rtx3090 --up 20Mbit --down 100Mbit --tokens 3B --open-ports"
-PLAIN = "--batch 32 --inner-steps 100 --fragments 1 --overlap 0 --codec float32 --set round.robust=false"
+ROBUST = "--batch 32 --inner-steps 100 --fragments 1 --overlap 0 --codec float32"
+PLAIN = f"{ROBUST} --set round.robust=false"
 
 
 @pytest.fixture
@@ -51,7 +52,7 @@ def test_a_plain_round_costs_what_a_butterfly_all_reduce_sends(plan):
     assert found["utilisation"] == pytest.approx(100 / found["seconds_per_round"], abs=1e-3)
     assert found["seconds_to_finish"] == pytest.approx(found["rounds"] * found["seconds_per_round"], rel=0.02)
     assert found["bottleneck"] == "upload"
-    checked = plan(f"--parameters 100M --nodes 4 --up 80Mbit {PLAIN.replace('false', 'true')}")
+    checked = plan(f"--parameters 100M --nodes 4 --up 80Mbit {ROBUST}")
     assert checked["bytes_per_round"] - found["bytes_per_round"] == pytest.approx(400e6 / 10)
 
 
@@ -233,7 +234,8 @@ def test_unequal_machines_add_up_and_the_slowest_link_sets_the_round(plan, tmp_p
 
 def test_without_a_divided_batch_a_fast_node_counts_only_within_the_allowance(plan, tmp_path):
     (tmp_path / "m.toml").write_text("[[machine]]\ntflops = 400\n[[machine]]\ncount = 2\ntflops = 100\n")
-    line = f"--preset 150m --machines m.toml --up 10Gbit {PLAIN} --set round.nodes=0 --tokenizer bytes"
+    line = f"--preset 150m --machines m.toml --up 10Gbit {ROBUST} --set round.nodes=0 --tokenizer bytes"
+    line += " --inner-steps 200"  # The averaging and its checks then take a negligible share of a round.
     limited, trusted = plan(line), plan(f"{line} --set round.allowance=4")
     assert [kind["counted"] for kind in limited["machines"]] == [0.25, 1]
     assert limited["tokens_per_second"] == pytest.approx(trusted["tokens_per_second"] / 2, rel=0.05)

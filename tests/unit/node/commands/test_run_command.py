@@ -26,7 +26,7 @@ def signed(monkeypatch):
         found.append(wait)
         return {"followed": 2}
 
-    opened = SimpleNamespace(pause=pause, carry_out=carry_out)
+    opened = SimpleNamespace(pause=pause, carry_out=carry_out, phase=SimpleNamespace(needs_upgrade=False))
     monkeypatch.setattr(live_run, "open_steering", lambda *_, **__: contextlib.nullcontext(opened))
     return found
 

@@ -10,7 +10,7 @@ import pytest
 from atoll.__main__ import run
 from atoll.node.models.config import manifest_fields
 from atoll.node.organiser.drafts.manifest_draft import new_manifest, read_draft
-from atoll.node.organiser.drafts.settings import COMPUTED, read_settings
+from atoll.node.organiser.drafts.settings import COMPUTED, REMOVED, read_settings
 from atoll.node.swarm.budget import Costs
 from atoll.node.swarm.template import fitted, template
 from atoll.protocol.base.errors import UsageError
@@ -89,7 +89,7 @@ def test_every_field_takes_its_own_value_or_is_computed():
     tables = new_manifest(data="private", stages={"count": 2}, digest=False).model_dump()
     tables["tuning"] = TuningSection().model_dump()
     tables["audit"] = AuditSection().model_dump()
-    for key in manifest_fields().keys() - COMPUTED:
+    for key in manifest_fields().keys() - {*COMPUTED, *REMOVED}:
         table, _, name = key.rpartition(".")
         if (value := (tables[table] if table else tables).get(name)) is not None:
             assert read_settings([f"{key}={toml_value(value)}"])[key] == ([] if value == () else value)

@@ -273,8 +273,8 @@ def test_limits_are_stated_with_their_unit(capsys):
     [
         (["node", ADDRESS, "--announce", "a.example:9"], "node.runtime.daemon.run_node"),
         (["observe", ADDRESS], "node.runtime.daemon.run_observer"),
-        (["doctor", ADDRESS], "node.runtime.doctor.examine"),
-        (["doctor"], "node.runtime.doctor.examine"),
+        (["doctor", ADDRESS], "node.runtime.checks.doctor.examine"),
+        (["doctor"], "node.runtime.checks.doctor.examine"),
         (["bootstrap", "-m", "run.toml", "--announce", "a.example:9"], "bootstrap.entry.run_bootstrap"),
     ],
 )
@@ -285,7 +285,7 @@ def test_short_addresses_reach_every_command(words, target, monkeypatch):
 
     found = []
     monkeypatch.setattr(f"atoll.{target}", stop)
-    monkeypatch.setattr("atoll.bootstrap.entry.load_run", lambda *_: SimpleNamespace(folder=None))
+    monkeypatch.setattr("atoll.bootstrap.options.load_run", lambda *_: SimpleNamespace(folder=None))
     monkeypatch.setenv("ATOLL_LISTEN", "127.0.0.1:7 [::1]:8")
     assert run([*words, "--state", "state"]) == 2
     assert found[0].listen == ("/ip4/127.0.0.1/tcp/7", "/ip6/::1/tcp/8")
