@@ -8,10 +8,10 @@ import math
 import numpy as np
 import pytest
 
+from atoll.monitoring.poller import Poller
 from atoll.protocol.base.errors import StreamClosed
 from atoll.protocol.engine.trigger.leader_election import LeaderElection
 from atoll.protocol.pipeline.frames import PROTOCOL, Apply, Backward, Beat, Cancel, Forward, Hello, Mate
-from atoll.protocol.watch.stage_poller import StagePoller
 from atoll.protocol.wire.identity import Ed25519Signer, FastSigner
 from atoll.protocol.wire.messages import encode
 from tests.support.patching import override
@@ -148,7 +148,7 @@ def test_a_monitor_shows_the_outer_step_that_all_stages_have_taken_and_names_an_
         run.check(shown[-1] <= min(run.outer_steps()), f"outer step {shown[-1]} was shown too early")
 
     async def monitor(transport):
-        await StagePoller(transport, FastSigner(transport.peer_id), run.manifest).run(on_update)
+        await Poller(transport, FastSigner(transport.peer_id), run.manifest).run(on_update)
 
     async def scenario():
         run.add_lanes(1)

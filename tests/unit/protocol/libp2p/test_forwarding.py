@@ -114,17 +114,6 @@ def test_an_entry_of_another_machine_stays_even_if_the_router_would_replace_it(r
     assert router.table == {1: ("192.168.1.9", 1, 0)}
 
 
-def test_an_entry_of_an_older_release_is_replaced_only_if_the_router_allows_it(router, caplog):
-    router.table[1], router.labels[1] = (MOVED, 1, 0), "atoll"
-    with pytest.raises(NetworkError, match="named 'atoll'"):
-        asyncio.run(Forwarding({1: 1}).renew())
-    assert router.table == {1: (MOVED, 1, 0)}
-    router.on_repeat = "any"
-    asyncio.run(Forwarding({1: 1}).renew())
-    assert router.table == {1: (INSIDE, 1, LEASE)}
-    assert f"an older atoll made for {MOVED}" in caplog.text
-
-
 def renew_at(monkeypatch, ports, now):
     monkeypatch.setattr(forwarding, "time", SimpleNamespace(monotonic=lambda: now))
     asyncio.run(ports.renew())

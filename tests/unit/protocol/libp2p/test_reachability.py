@@ -352,7 +352,7 @@ def test_the_watch_tells_what_is_new(monkeypatch: pytest.MonkeyPatch) -> None:
 
         asker = Asker(answers)
         watch = ReachabilityWatch(asker, list, told)
-        watch.belief = Belief(_silent=0.0)
+        watch.belief = Belief()
         with pytest.raises(asyncio.CancelledError):
             async with asyncio.timeout(5):
                 await watch.run()
@@ -512,7 +512,7 @@ def test_a_check_that_fails_ends_nothing(monkeypatch: pytest.MonkeyPatch) -> Non
             told.set()
 
         watch = ReachabilityWatch(asker, lambda: [bad], tell)
-        watch.belief = Belief(_silent=0.0)
+        watch.belief = Belief()
         running = asyncio.create_task(watch.run())
         async with asyncio.timeout(5):
             await told.wait()

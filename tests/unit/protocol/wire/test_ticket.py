@@ -91,7 +91,7 @@ def test_a_speed_is_signed_and_travels_with_its_ticket():
         assert issue.ticket.speed == speed
     forgeries = replace(fast.ticket, granted=4), ExtendedTicket(*astuple(INVITATION.ticket), 4)
     assert not any(is_genuine(ticket, RUN, OWNER.peer_id) for ticket in forgeries)
-    assert type(Invitation.parse(INVITATION.token()).ticket) is Ticket, "released versions read five elements"
+    assert type(Invitation.parse(INVITATION.token()).ticket) is Ticket, "stored tickets have five elements"
 
 
 def test_the_largest_badge_fits_a_roster_and_a_hello():
