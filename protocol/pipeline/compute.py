@@ -30,7 +30,6 @@ class StepShape:
     width: int
     """The values per token that cross a cut."""
     vocabulary: int
-    allows_positions: bool = True  # TEMPORARY
     sums: int = 0
     """The float32 values that follow the activations and the gradient of a micro-batch: two for each expert of a
     mixture with a balancing loss."""

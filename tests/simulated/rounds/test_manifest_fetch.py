@@ -7,6 +7,7 @@ from typing import Any, cast
 
 import pytest
 
+from atoll.monitoring.follower import AGAIN
 from atoll.node.models.config import to_toml
 from atoll.node.monitor.run_client import RunClient
 from atoll.protocol.base.errors import NetworkError
