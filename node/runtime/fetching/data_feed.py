@@ -43,8 +43,8 @@ RUNWAY = 0.5
 """The share of a shard that is fetched ahead until the trainer's speed has been measured."""
 OUTAGE = 3600.0
 """Seconds of training for which a node stores data that comes from peers, in case they go down."""
-FEW_PARTS = 4
-"""The least size of a group for which a feed leaves time and room. A shard with more parts counts as a large file."""
+SMALL_SHARD_PARTS = 4
+"""A shard with more parts counts as a large file. A feed always leaves time and room for this many parts."""
 PLAN_EVERY = 0.5
 """Seconds between two looks for a shard to fetch."""
 MAX_RETRY_DELAY = 120.0
@@ -109,7 +109,7 @@ class DataFeed:
         self._members = self._index.members()
         self._sizes = self._index.sizes()
         self._schedule = schedule_of(session.data, self._index, session.model)
-        self._group_size = max(FEW_PARTS, *(source.group_size for source in self._schedule.sources))
+        self._group_size = max(SMALL_SHARD_PARTS, *(source.group_size for source in self._schedule.sources))
         self._interleavings = [source.interleaving for source in self._schedule.sources]
         mixed = [interleaving.bytes_at_once(self._group_size) for interleaving in self._interleavings]
         self._bytes_at_once = max([*self._sizes, *mixed])
@@ -348,7 +348,7 @@ class DataFeed:
         if speed and isinstance(cursor, int) and self._session.data.source != "private":
             # With adjacent leases, every node needs each large file, as soon as the chain reaches it.
             later = parts_ahead(self._schedule, [(cursor, self._schedule.units)], self._leasing.per_second * seconds)
-            parts += [part for part in later if self._index.shards[part.shard].parts > FEW_PARTS]
+            parts += [part for part in later if self._index.shards[part.shard].parts > SMALL_SHARD_PARTS]
         spaces: dict[int, int] = {}
         room = self._cache.limit
         for at, part in enumerate(parts):

@@ -74,7 +74,8 @@ def test_a_round_that_uses_up_its_parts_gets_controls_from_further_on_in_the_fil
     """This is the case at the guide's sizes."""
     monkeypatch.setattr("atoll.node.runtime.auditing.rows.FEW_ROUNDS", 1)  # These files are far smaller.
     spans = [Span(0, 4000)]
-    used = set(claimed_texts(samples, spans))
+    # The padded last row of a part can have a single character, and so equal another by chance.
+    used = {text for text in claimed_texts(samples, spans) if not text.endswith(bytes(8))}
     draws = [draw_rows(samples, spans, 12, np.random.default_rng(seed)) for seed in range(20)]
     assert not [text for drawn in draws for text in texts_of(samples, drawn.controls) if text in used]
     elsewhere = [drawn for drawn in draws if by_part(samples, drawn.controls).keys() - by_part(samples, drawn.rows)]

@@ -100,7 +100,7 @@ def live(first, tmp_path, monkeypatch):
     async def inline(function):
         return function()
 
-    for module in ("training_node", "model_download"):
+    for module in ("training_node", "fetching.model_download"):
         monkeypatch.setattr(f"atoll.node.runtime.{module}.aside", inline)
     monkeypatch.setattr("atoll.node.runtime.training_node.prepare", lambda *_, **__: None)
     monkeypatch.setattr("atoll.node.runtime.session_phases.on_signals", lambda stop: contextlib.nullcontext())

@@ -25,6 +25,7 @@ from atoll.protocol.libp2p.nat import reachability
 from atoll.protocol.pipeline.network import ScopedTransport, StageNetwork
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.position import Position
+from atoll.protocol.rules.versions import PROTOCOL
 from atoll.protocol.watch.credits import Credits
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.messages import Head
@@ -78,7 +79,7 @@ class Exports:
         model = SimpleNamespace(to_table=dict)
         state = SimpleNamespace(checkpoint_every=1, parameters=1)
         manifest = SimpleNamespace(name="x", outer_steps=99, state=state, run_id=bytes(32), model={}, data={})
-        manifest.is_elastic = False
+        manifest.is_elastic, manifest.protocol = False, PROTOCOL
         session = SimpleNamespace(
             run_id=bytes(32), model=model, manifest=manifest, event=lambda name, **_: self.events.append(name)
         )
