@@ -263,7 +263,3 @@ def open_counter(
         counter = ShardCounter(config, survey.index, paths, cache, tokenizer, context)
         counter.encoder = RememberingEncoder(tokenizer, config, counter.row_report, processes=pool_threads())
         yield counter, cache
-
-
-# TEMPORARY
-open_index_counter = None

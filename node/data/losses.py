@@ -8,7 +8,3 @@ NO_SCORED_EXAMPLE = (
     "the files with examples are too short or too repetitive to spare one, so the validation loss measures only the "
     "plain text; give separate examples with --val-data, or join short files into one table"
 )
-
-
-# TEMPORARY
-describe_losses = loss_warnings = lambda *_: []

@@ -328,7 +328,3 @@ def repeat_warnings(config: DataConfig, sources: Sequence[Source]) -> list[str]:
         if left <= 0:
             break
     return repeats.warnings()
-
-
-# TEMPORARY
-old_faults = has_revised_files = lambda *_: []

@@ -28,6 +28,8 @@ GROUP = 8
 """The most parts whose sequences are shuffled together. A node's first step waits for them."""
 FEW_PARTS = 16
 """Up to this many parts, every node downloads all of the data, and leases are adjacent."""
+MIXED = 4
+"""A node plans for groups of at least so many parts, and fetches a shard that has more parts ahead of time."""
 HELD_OUT_SHARE = 20
 """Without validation files, at most one in this many tokens of a part is held out."""
 
@@ -204,7 +206,3 @@ class Schedule:
             order = self._used[circle.parts[self._used].argsort(kind="stable")]
             self._epochs[epoch] = _Epoch(order, np.concatenate([[0], np.cumsum(self.slots[order])]), circle)
         return self._epochs[epoch]
-
-
-# TEMPORARY
-MIXED = 4

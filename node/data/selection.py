@@ -418,8 +418,3 @@ def _assign_splits(files: Sequence[Candidate], *, is_wide: bool = False) -> None
     if all(file.is_named and file.split != "train" for file, _ in undecided):
         for file, _ in undecided:
             file.split = "train"
-
-
-# TEMPORARY
-Release = str
-as_in_releases = lambda *_: __import__("contextlib").nullcontext()

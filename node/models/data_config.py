@@ -132,40 +132,6 @@ class DataConfig(Table):
     """Whether a source can spare no validation data, so that this is trained too. Signing computes it. It is only
     used in the model card."""
 
-    # TEMPORARY
-    @model_validator(mode="before")
-    @classmethod
-    def _temporary(cls, table: Any) -> Any:
-        return {key: value for key, value in table.items() if f"data.{key}" not in RETIRED}
-
-    @property
-    def examples(self) -> bool:
-        return True
-
-    @property
-    def reader(self) -> int | None:
-        return 5 if self.is_sharded else None
-
-    @property
-    def sampling(self) -> int:
-        return 1 if self.source == "stdlib" else 3
-
-    @property
-    def converters(self) -> int | None:
-        return None if self.source == "stdlib" else 4
-
-    @property
-    def spares_files(self) -> bool:
-        return self.source != "stdlib"
-
-    @property
-    def is_spread(self) -> bool:
-        return self.source != "stdlib"
-
-    @property
-    def keeps_copies_together(self) -> bool:
-        return self.is_sharded
-
     @field_validator("columns")
     @classmethod
     def _readable(cls, columns: str | None) -> str | None:

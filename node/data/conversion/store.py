@@ -170,7 +170,3 @@ def _read(path: Path, kind: Kind) -> Output:
     except Exception as error:  # The parsers raise nearly every type for a damaged file.
         reason = printable(str(error).partition("\n")[0] or type(error).__name__, 100)
         raise Unreadable(f"it is damaged, or is no {kind.name} ({reason}); save it again") from None
-
-
-# TEMPORARY
-version_for = lambda *_: VERSION

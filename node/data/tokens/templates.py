@@ -176,7 +176,7 @@ class Chat:
         DataError: The run has no chat template, or its tokenizer cannot be used with one.
     """
 
-    def __init__(self, tokenizer: Tokenizer, data: DataConfig | None, *, processes: int = 1, is_corrected: bool = True) -> None:
+    def __init__(self, tokenizer: Tokenizer, data: DataConfig | None, *, processes: int = 1) -> None:
         if template_of(tokenizer, data) is None:
             raise MissingTemplate(f"conversations need a chat template, but {NO_TEMPLATE}")
         self._tokenizer, self._data = tokenizer, data

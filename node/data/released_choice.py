@@ -1,4 +1,0 @@
-
-
-# TEMPORARY
-released_sources = lambda *_: {}
