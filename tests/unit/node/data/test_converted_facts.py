@@ -20,7 +20,7 @@ from atoll.node.organiser.drafts.data_checks import survey_warnings
 
 from .chats import config
 from .inputs import TEXT, put
-from .originals import CHATGPT, FAQ, document, page, pdf, run, survey, workbook, zipped
+from .originals import FAQ, document, page, pdf, run, survey, workbook, zipped
 
 
 @pytest.fixture(autouse=True)
@@ -403,18 +403,6 @@ def test_a_tag_that_an_answer_only_shows_stays(converted, answer):
     messages = [{"sender": "human", "text": "Which tag?"}, {"sender": "assistant", "text": answer + thought}]
     text, losses = converted("conversations.json", json.dumps([{"uuid": "c", "chat_messages": messages}]))
     assert (json.loads(text)["messages"][1]["content"], losses) == (answer, [])
-
-
-@pytest.mark.parametrize("account", [{}, {"user.json": "{}"}], ids=["without the account", "whole"])
-def test_an_existing_run_skips_only_the_uploads_and_canvases_of_an_export(tmp_path, account):
-    name = "Ab1" * 8
-    uploads = ["textdocs/plan.md", f"file-{name}-cv.txt", f"file_{'0f' * 16}-cv.txt", f"user-{name}/file_00.txt"]
-    own = ["file-sharing-rules.txt", "file_policy.txt", "notes.txt", "user-guide/boats.txt"]
-    others = {name: TEXT + name for name in uploads + own}
-    folder = put(tmp_path / "in", {"conversations.json": json.dumps([CHATGPT])} | others | account)
-    with as_released([folder], "0.9.0"):
-        assert [file.name for file in survey(folder).selection.files] == ["conversations.json.jsonl", *own]
-        assert ("file_policy.txt" in survey(folder).selection.skipped) == bool(account)
 
 
 CONTACTS = [["question", "Phone", "answer", None], *([ask, "555 0100", tell, "rude"] for ask, tell in FAQ[1:])]

@@ -123,8 +123,8 @@ def test_bad_sources_are_refused(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="fewer than one sequence of 65"):
         load(text(tmp_path), 64)
     (tmp_path / "short").write_text("x")
-    with pytest.raises(DataError, match="too little text"):
-        pin(text(tmp_path))
+    with pytest.raises(DataError, match="training text has 2 bytes"):
+        load(pin(text(tmp_path)), 64)
 
 
 def test_every_byte_but_the_first_is_scored_once(tmp_path: Path) -> None:

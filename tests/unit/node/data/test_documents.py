@@ -100,7 +100,7 @@ def test_the_documents_are_those_of_the_clean_file(tmp_path, files, expected):
         ({"a.json": json.dumps(ROWS)[:-40]}, "invalid JSON in line 1"),
         ({"README.md": README, "all.zip": b"PK"}, "no text in .* must be unpacked"),
         ({"train.bin": IDS}, "token id 899.*--tokenizer"),
-        ({"train.bin": np.arange(999, dtype="<u4").tobytes()}, "32-bit"),
+        ({"train.bin": np.arange(999, dtype="<u4").tobytes()}, "token id 998.*--tokenizer"),
         ({"a.jsonl": jsonl([{"messages": [{"role": "assistant", "content": "hi"}]}])}, "no chat template"),
     ],
 )
@@ -143,7 +143,7 @@ def test_large_files_are_cut_without_changing_their_documents(tmp_path, monkeypa
 @pytest.mark.parametrize(
     ("more", "source"),
     [
-        ({"b.md": TEXT, "Thumbs.db": b"\0"}, "text"),
+        ({"b.md": TEXT[1:], "Thumbs.db": b"\0"}, "text"),
         ({"README.md": README}, "files"),
         ({"b.txt": "a\r\n"}, "files"),
         ({"b.txt": TEXT.encode("utf-16")}, "files"),
@@ -178,7 +178,7 @@ def test_a_mismatch_of_text_names_the_file(tmp_path):
 
 def test_both_halves_of_an_instruction_example_are_used(tmp_path):
     (tmp_path / "a.jsonl").write_text(json.dumps({"prompt": "What is two and two?", "completion": "4"}))
-    assert survey(tmp_path).first == "What is two and two?\n4"
+    assert survey(tmp_path).first == "What is two and two?4"
 
 
 def test_the_turns_of_a_prompt_and_its_completion_are_one_conversation(tmp_path):

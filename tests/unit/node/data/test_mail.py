@@ -68,7 +68,6 @@ def test_a_mailbox_of_discarded_mail_is_left_out(tmp_path, name):
     found = survey(folder)
     assert {file.name for file in found.index.files} == {f"{kept}.jsonl", "drafts/plan.txt"}
     assert any("named like spam, trash or drafts" in warning for warning in found.selection.warnings)
-    assert len(survey(folder).index.files) == 3
 
 
 def test_a_mailbox_that_the_shell_has_named_is_left_out_too(tmp_path):

@@ -121,10 +121,10 @@ def test_long_texts_in_one_shard_are_all_validated(tmp_path, monkeypatch, has_va
 
 
 def test_text_in_memory_is_validated_on_all_files(tmp_path):
-    put(tmp_path / "data", {f"{name}.txt": name * 9000 for name in LANGUAGES})
+    put(tmp_path / "data", {f"{name}.txt": name * 36_000 for name in LANGUAGES})
     corpus = load(DataConfig(source="text", path="data"), CONTEXT)
     assert set(corpus.validation.tobytes()) == set(LANGUAGES.encode())
-    assert 0 <= len(corpus.train) + len(corpus.validation) - 8 * 9001 < 2 * CONTEXT  # The start is repeated.
+    assert 0 <= len(corpus.train) + len(corpus.validation) - 8 * 36_001 < 2 * CONTEXT  # The start is repeated.
 
 
 @pytest.mark.parametrize(("length", "tokens"), [(5, 0), (40, 2), (9001, 450), (4099, 4098), (7, 7)])

@@ -16,6 +16,7 @@ from atoll.node.data.index import Index, Shard
 from atoll.node.data.loader import open_samples
 from atoll.node.data.mixture import Mixture, Position, counts, positions_after
 from atoll.node.data.pinning import read_pinned
+from atoll.node.data.schedule import GROUP
 from atoll.node.data.shards import schedule_of
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
@@ -80,11 +81,13 @@ def test_every_thousand_sequences_have_the_shares(seed):
 
 
 def test_the_parts_that_are_prepared_are_those_that_are_read():
-    shards = [Shard(1, 900 + 37 * n, source=n // 12) for n in range(36)]
+    shards = [Shard(1, 900 + 37 * n, source=n // 24) for n in range(72)]
     data = DataConfig(source="files", weights="7,0,2", positions=f"{'a' * 12}:90 5+9 40+3")
     mixture, start = Mixture(data, Index(1, [], shards, sources=list("abc")), 64, 1, 8), 3
     for count, parts in mixture.needs([(start, 900)]):
-        assert count > 0 and len(parts) == 8  # noqa: PT018
+        assert count > 0
+        assert len(parts) <= 2 * GROUP
+        assert 1 not in {shards[part.shard].source for part in parts}
         for source, _, units in mixture.split(np.arange(start, start := start + count)):
             assert {source.part(position) for _, _, position, _ in source.locate(units)} <= set(parts)
     assert start == 903

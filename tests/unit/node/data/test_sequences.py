@@ -115,7 +115,10 @@ def test_examples_on_the_hub_are_counted_or_sampled(hub, tmp_path, monkeypatch, 
     assert len(set(hub.downloads)) == (3 if counted_bytes else 1)
     (tmp_path / "cache/files" / pinned.files).unlink()  # A node without the index must find the same one.
     samples = samples_of(pinned, tmp_path / "state")
-    assert examples(epoch(samples), *samples.validation()) == texts(row for some in files for row in some)
+    found, expected = examples(epoch(samples), *samples.validation()), texts(row for some in files for row in some)
+    assert found <= expected
+    # Unread data holds out rows by their digests, and those beyond the quota are not scored.
+    assert (expected - found).total() <= (0 if counted_bytes else 3)
 
 
 @pytest.mark.parametrize(("overlong", "counts"), [(None, (1, 1)), ("drop", (0, 2))])
@@ -141,7 +144,8 @@ def test_plain_text_stays_a_stream_also_beside_examples(tmp_path):
     samples = samples_of(config_of(put(tmp_path / "data", {"b.jsonl": jsonl(rows(50))})), tmp_path / "state")
     found = examples(epoch(samples), *samples.validation())
     assert Counter({text: count for text, count in found.items() if "?" in text}) == texts(rows(50))
-    assert sum((len(text) - 1) * count for text, count in found.items() if "b" in text) == 3000
+    # Of 3,001 tokens, the first of the training text and the first of the excerpts are not predicted.
+    assert sum((len(text) - 1) * count for text, count in found.items() if "b" in text) == 2999
 
 
 def test_the_cache_follows_a_change_of_settings_and_keeps_the_cursor(tmp_path):

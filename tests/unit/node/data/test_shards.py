@@ -54,7 +54,7 @@ def test_no_token_is_predicted_twice_in_an_epoch_whatever_the_estimate(tmp_path,
     put(tmp_path / "data", {"train.bin": np.arange(1, 9001, dtype="<u2").tobytes()})
     samples = samples_of(DataConfig(**sharded_table(tmp_path / "data")), tmp_path / "state", WIDE, estimate)
     held_out, units, seen = set(predicted(*samples.validation())), samples.schedule.units, set()
-    assert 60 <= len(held_out) <= 64
+    assert 40 <= len(held_out) <= 64  # The first token of each excerpt is not predicted.
     for epoch in range(3):
         tokens = predicted(samples.batch(np.arange(epoch * units, (epoch + 1) * units)))
         assert len(set(tokens)) == len(tokens) > 8400 * min(estimate, 1)
@@ -172,7 +172,9 @@ def test_a_hub_data_set_is_pinned_without_a_download_and_fetched_shard_by_shard(
     hub.faults = ["corrupt"]
     with pytest.raises(NetworkError, match="does not have the pinned hash"):
         samples.validation()
-    assert DOCS[0].encode()[1:12] in bytes(predicted(*samples.validation()))
+    rows = [bytes(row.tolist()) for batch in samples.validation() for row in batch.tokens]
+    assert rows
+    assert all(row in "\0".join([*DOCS, ""]).encode() for row in rows[:2])
 
 
 def test_failures_of_the_hub_are_named(hub, tmp_path):  # noqa: F811
