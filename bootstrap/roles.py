@@ -23,7 +23,7 @@ from atoll.protocol.membership.names import NameBook
 from atoll.protocol.phases.disks import FolderDisks
 from atoll.protocol.phases.gossip import PhaseGossip
 from atoll.protocol.pipeline.network import ScopedTransport, phase_prefix
-from atoll.protocol.rules.phases import UPGRADE_ADVICE, Phase
+from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.identity import Signer
 from atoll.protocol.wire.messages import GENESIS
 from atoll.protocol.wire.peer_records import Record, bucket_of, dht_key, seal_record
@@ -109,8 +109,6 @@ class Roles:
             phase = self.gossip.log.newest
             if phase.error is not None:
                 self.warn(f"{phase.error}. Until then, this peer only passes on the run's changes")
-            elif phase.needs_upgrade and phase.state == "running":
-                self.warn(UPGRADE_ADVICE)
             if phase.transition is not None and self.options is None:  # An archive reports the phase itself.
                 self.log.write("phase", **phase.event_fields)
             async with contextlib.AsyncExitStack() as stack:

@@ -57,8 +57,8 @@ def unshared_data(manifest: Manifest, has_peers: bool) -> str | None:
         return None
     unless = ", unless another bootstrap peer shares it" if has_peers else ""
     return (
-        f"volunteers cannot get this run's data{unless}: a node without its own copy (`atoll node --data`) exits with "
-        "code 5; add --share-data, followed by the data's path if it has moved since signing"
+        f"volunteers cannot get this run's data{unless}: a node without its own copy (`atoll node --data`) waits "
+        "for it; add --share-data, followed by the data's path if it has moved since signing"
     )
 
 

@@ -16,6 +16,7 @@ from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.private_files import restrict
 from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.libp2p.daemon.proxied import TRUSTED_PROXIES
+from atoll.protocol.rules.phases import UPGRADE_ADVICE
 from atoll.protocol.watch.hosted_links import note_folder
 from atoll.protocol.watch.link_files import LinkFiles
 from atoll.protocol.watch.page_texts import PageTexts
@@ -211,6 +212,8 @@ def _how_to_join(server: Server, address: str, *, has_link: bool) -> list[str]:
         f"this is the address of run {run} ({manifest.name}, rounds: {manifest.budget.rounds}); "
         f"training begins when {begins} {'nodes are' if begins > 1 else 'node is'} there"
     ]
+    if manifest.is_outdated:
+        lines.append(UPGRADE_ADVICE)
     entry = address
     if has_link:
         entry = "ADDRESS"

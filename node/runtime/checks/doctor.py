@@ -60,7 +60,7 @@ from atoll.protocol.membership.ticket_file import TicketFile
 from atoll.protocol.membership.ticket_refusals import refusal_of
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.phases import check_not_banned, phase_of
+from atoll.protocol.rules.phases import UPGRADE_ADVICE, check_not_banned, phase_of
 from atoll.protocol.watch.about import Recruiting
 from atoll.protocol.watch.page_texts import PageTexts
 from atoll.protocol.wire.address import RunAddress
@@ -409,6 +409,8 @@ def check_phases(log: PhaseLog) -> list[Finding]:
     phase, findings = log.newest, []
     if phase.error is not None:
         findings.append(Finding.of_error("phase", phase.error))
+    elif phase.needs_upgrade and phase.state == "running":
+        findings.append(Finding("phase", "warning", UPGRADE_ADVICE, "a node waits until then"))
     elif phase.number:
         message = f"change {phase.number} of the run: {phase_row(phase).summary}"
         fixes = {"paused": "a node waits until the run is resumed", "stopped": "the run is over, so a node exits"}
@@ -467,6 +469,8 @@ async def _check_files(check: FileCheck, manifest: Manifest, options: NodeOption
         report.add(await check.model(model))
     except AtollError as error:
         report.add(Finding.of_error("model", error))
+    if manifest.is_outdated:
+        return report.add(Finding("data", "skipped", "the run's upgrade may pin its data anew"))
     if options.data:
         report.on_wait("reading your copy of the data")
     # A node downloads data that the organiser has changed, unless its copy has the new files.
