@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from atoll.monitoring.options import WatchOptions
 from atoll.monitoring.service import DATE_FILE, Watch
+from atoll.monitoring.sources import Sources
 from atoll.node.organiser.expiry import DAY, Pace
 from atoll.node.organiser.steering.changes import Change
 from atoll.node.organiser.steering.extension import propose_extension
@@ -205,7 +206,8 @@ def test_an_access_list_keeps_the_outlook_and_the_texts_from_strangers(tmp_path,
         async def serve(transport):
             watch = Watch(WatchOptions())
             watch._outlook = outlook
-            async with watch.running(transport, server, run.manifest, tmp_path, print, str(terminal.address)):
+            sources = Sources(transport, server, run.manifest, tmp_path, lambda: terminal.address)
+            async with watch.watching(sources, print):
                 await asyncio.Event().wait()
 
         run.network.host("server", peer_id=server.peer_id).run(serve)

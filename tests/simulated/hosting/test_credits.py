@@ -224,7 +224,7 @@ def test_on_checkpoint_gets_a_credited_model_after_a_change_and_at_a_stop(make_r
         session.transport.is_relay_full = False
         address = RunAddress(run.manifest.run_id, [f"/ip4/127.0.0.1/tcp/9/p2p/{OWNER.peer_id}"])
         options = ObserverOptions(str(address), every=0)
-        await observer.observe(session, options, Command(session, CommandOptions([], 4), []))
+        await observer.observe(session, options, Command(session, CommandOptions([], 4)))
 
     async def main():
         await run.train(2)

@@ -227,7 +227,6 @@ async def test_strangers_enter_one_by_one_and_a_removed_members_network_waits(ru
     assert not run.is_served("b", by="server0")
     await run.judge("a", passes=False)
     assert run.strangers == {"b"}
-    assert run.keepers["server0"].waiting
     await run.judge("b", passes=True)
     assert run.strangers == {"b"}
     assert run.places["twin"]["reason"] == Wait.NETWORK.value

@@ -17,6 +17,7 @@ from atoll.node.monitor.snapshot import Snapshot, with_stages
 from atoll.node.monitor.status import render
 from atoll.node.monitor.transfers import describe_link
 from atoll.protocol.base.errors import NetworkError
+from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.pipeline.census import Census
 from atoll.protocol.watch.feed import Feed
 from atoll.protocol.wire.address import RunAddress
@@ -165,6 +166,7 @@ def test_status_reports_for_the_whole_run_what_it_finds_in_the_stages():
         await transport.dht.publish(dht_key(run.manifest.chains[2].run_id, 0), b"no record", 60)
         client = RunClient(RunAddress(run.manifest.run_id, [SEED]), transport, FastSigner(transport.peer_id))
         client._manifest = run.manifest
+        client._log = PhaseLog(run.manifest, client.signer)  # These peers do not serve the phases.
         fields = (await client.read(1.0)).to_json(transport.wall())  # No bootstrap peer has a record.
         assert fields["lone_commits"] == max(stage["lone_commits"] for stage in fields["stages"]) > 0
         assert [fields["refused"], *(stage["refused"] for stage in fields["stages"])] == [1, 0, 0, 1]

@@ -168,7 +168,7 @@ def test_a_mistake_gets_one_line_before_anything_is_planned(host, words, code, f
 def test_a_folder_that_holds_something_else_is_left_alone(host, signed, tmp_path):
     for name, file in (("node", "manifest.toml"), ("draft", "run.toml")):
         (tmp_path / name).mkdir()
-        text = small_manifest(tmp_path / "text").to_toml() if name == "node" else "name = 'mine'"
+        text = small_manifest(tmp_path / "text", rounds=7).to_toml() if name == "node" else "name = 'mine'"
         (tmp_path / name / file).write_text(text)
         for words in (signed, ("--preset", "demo")):
             found = host(*words, state=name)

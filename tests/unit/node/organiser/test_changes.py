@@ -176,9 +176,7 @@ def test_a_run_with_stages_keeps_its_micro_batch_within_the_batch(made):
 def test_a_run_with_its_own_training_loop_can_be_extended(tmp_path):
     from tests.support.api_models import Net
 
-    first = atoll.create_run(
-        Net(), tmp_path / "run.toml", key=tmp_path / "key", settings={"access": {"steerable": True}}
-    )
+    first = atoll.create_run(Net(), tmp_path / "run.toml", key=tmp_path / "key")
     settings = revised(first, "budget.rounds=90", "outer.lr=0.5")
     proposal = Proposal(Phase.first_of(first), "extend", "running", [base(first.run_id, 60)], 60, settings)
     proposal.check(0)
