@@ -58,7 +58,7 @@ async def _upgrade(steering: Steering, attempt: Attempt) -> Result:
     await steering.carry_out(proposal, 0.0, lambda line: None)
     lines = [
         f"Upgraded the run at outer step {proposal.outer_step}. It keeps its address, weights and credits.",
-        f"As for the data, {proposal.upgrade.describe()}.",
+        f"{proposal.upgrade.describe().capitalize()}.",
     ]
     return Result("done", lines, proposal.warnings)
 

@@ -46,7 +46,7 @@ def why_no_observer(host: Host, manifest: Manifest) -> str:
 def audit_status(host: Host, newest: Phase, no_observer: str, *, is_trial: bool = False) -> AuditStatus:
     """Return who audits. The plan's words hold until the owner changes the run, or opens a trial to others."""
     was_opened = TRIAL in host.settings.audits and not is_trial
-    planned = "" if newest.owners_count or was_opened else host.settings.audits
+    planned = "" if newest.owners_count or newest.needs_upgrade or was_opened else host.settings.audits
     return AuditStatus(newest.manifest, host.folder.observer_id(), no_observer, planned, was_opened)
 
 

@@ -67,6 +67,7 @@ YOUNG = 600
 QUORUM_KEYS = frozenset({"round.quorum", "access.peers", "access.banned"})
 """The settings whose change can leave a run without a quorum."""
 Say = Callable[[str], None]
+_Chains = Iterable[Iterable[Record]]
 _Result = TypeVar("_Result")
 
 
@@ -635,7 +636,8 @@ class Steering:
         if phase is not proposal.phase:
             raise UsageError("the run has been changed meanwhile, so nothing was signed; try again")
         now = self._transport.wall()
-        nodes = self._nodes([r for r in records if now - r.issued <= OVERDUE] for records in await self._present(phase))
+        nodes_in = self._waiting_peers if phase.needs_upgrade else self._nodes
+        nodes = nodes_in([r for r in records if now - r.issued <= OVERDUE] for records in await self._present(phase))
         if not isinstance(proposal, Withdrawal):
             await self._renew_bases(proposal, say)
         fields = proposal.to_json()
@@ -654,7 +656,7 @@ class Steering:
         say(f"signed change {phase.number} at outer step {phase.outer_step}; {several(len(given), 'peer')} took it")
         nodes = frozenset(peer for peer in nodes if phase.manifest.admits(peer, self._transport.passes))
         observers = {record.peer for record in self.records if record.state == "observing"}  # They join a phase too.
-        followed = await self._wait_for(nodes, phase, wait) - observers
+        followed = await self._wait_for(nodes, phase, wait, nodes_in) - observers
         rest = "; the others follow when they hear of it, and `atoll status` shows them" if nodes - followed else ""
         if nodes | followed:
             say(f"{len(followed)} of {several(len(nodes | followed), 'node')} followed{rest}")
@@ -719,16 +721,22 @@ class Steering:
             "before you try again"
         )
 
-    async def _wait_for(self, nodes: Set[str], phase: Phase, wait: float) -> Set[str]:
-        deadline, followed = self._transport.now() + wait, self._nodes(await self._present(phase))
+    async def _wait_for(
+        self, nodes: Set[str], phase: Phase, wait: float, nodes_in: Callable[[_Chains], Set[str]]
+    ) -> Set[str]:
+        deadline, followed = self._transport.now() + wait, nodes_in(await self._present(phase))
         while nodes - followed and self._transport.now() < deadline:
             await asyncio.sleep(POLL_EVERY)
-            followed |= self._nodes(await self._present(phase))
+            followed |= nodes_in(await self._present(phase))
         return followed
 
     @staticmethod
-    def _nodes(chains: Iterable[Iterable[Record]]) -> frozenset[str]:
+    def _nodes(chains: _Chains) -> frozenset[str]:
         return frozenset(record.peer for records in chains for record in records if record.state in TRAINERS)
+
+    def _waiting_peers(self, chains: _Chains) -> frozenset[str]:
+        """Return all peers but the servers. A node that waits for an upgrade only serves, like an observer."""
+        return frozenset(record.peer for records in chains for record in records).difference(self.bootstrap())
 
 
 def _tell_download(size: int) -> None:

@@ -149,7 +149,8 @@ def server_knows_only_itself(monkeypatch):
 def hosted(first, scenario, folder):
     run = HostedRun(folder, first, nodes=len(NODES))
     run.play(lambda: run.visit(lambda transport: scenario(Terminal(run, transport))))
-    run.check()
+    if run.manifest.run_id in run.judges:  # Otherwise nobody has trained in the first phase.
+        run.check()
     assert run.violations == []
 
 
@@ -170,6 +171,7 @@ def test_a_finished_run_is_upgraded_only_by_an_extension(update_atoll, tmp_path)
     async def scenario(terminal):
         await terminal.reach(4)
         await asyncio.sleep(10)
+        await terminal.run.stop_archive()
         await update_atoll(terminal.run)
         with pytest.raises(NothingLeft, match="atoll run extend"):
             await terminal.do("upgrade")
@@ -188,6 +190,7 @@ def test_a_server_waits_for_nodes_that_are_ahead_of_its_archive(update_atoll, tm
     async def scenario(terminal):
         run = terminal.run
         await terminal.reach(3)
+        archived = (await run.points()).bases[0].head.outer_step
         await run.stop_archive()
         await run.train(5)
         reached = run.outer_step()
@@ -204,7 +207,7 @@ def test_a_server_waits_for_nodes_that_are_ahead_of_its_archive(update_atoll, tm
         assert (step >= reached) == do_nodes_return
         assert any("too few nodes confirm" in line for line in lines) != do_nodes_return
         if not do_nodes_return:
-            assert step >= 3
+            assert step >= archived > 0
             for name in NODES:
                 run.restart(name)
         await terminal.reach(reached + 2)
