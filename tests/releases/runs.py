@@ -243,7 +243,7 @@ class Runs(Driver):
         self.stop("a helper", helping)
         self.stop("a host", host)
         self.json("verify", "verify", "host")
-        return nodes, helping
+        return [*nodes, helping]
 
     def rehearsed(self):
         """Train LoRA on all rows, with rehearsal, and return the nodes."""
@@ -440,8 +440,7 @@ class Runs(Driver):
         self.json("status ADDRESS", "status", address)
         self.stop("a host", host)
         plan = (*SMALL, "--gpu", "cpu", "--nodes", 2, "--name", "next", "--data", f"{HERE}/sums.jsonl", *both)
-        plan += ("--tokens", ROUNDS * 2 * 5 * 2 * 32, "--anchor-every", 1)
-        plan += ("--admit=open",)
+        plan += ("--tokens", ROUNDS * 2 * 5 * 2 * 32, "--anchor-every", 1, "--admit=open")
         host = self.start("next", "host", "--after", f"{HERE}/host", "--state", f"{HERE}/next", *plan, "--json")
         final = host.wait_for("digest", 3 * START, outer_step=ROUNDS)["digest"]
         self.outputs["host --after"].append(json.loads(host.out.read_text()))

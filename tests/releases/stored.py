@@ -19,6 +19,11 @@ from .json_fields import is_part
 VERIFIER = Ed25519Signer.from_seed(bytes(32))
 
 
+def key_of(file):
+    """Return the private key that a file of v12 held, such as ``host/owner.key``. Its seed is the hash of that path."""
+    return Ed25519Signer.from_seed(hashlib.sha256(file.encode()).digest())
+
+
 def read_json(file):
     return json.loads(Path(file).read_text())
 

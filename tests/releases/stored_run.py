@@ -200,10 +200,9 @@ class StoredRun:
         return self.roles.gossip.log.newest
 
     def archived_step(self):
-        """Return the outer step that the server has stored of all chains of the newest phase."""
+        """Return the outer step that the server has stored of all chains that it follows."""
         archives = self.roles.archive.archives if self.roles and self.roles.archive else ()
-        own = [archive for archive in archives if archive.manifest.whole.run_id == self.phase.manifest.run_id]
-        return min((archive.head.outer_step for archive in own), default=0)
+        return min((archive.head.outer_step for archive in archives), default=0)
 
     async def until(self, what, condition):
         for _ in range(int(PATIENCE)):

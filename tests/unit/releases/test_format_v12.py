@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import shutil
 import sys
@@ -28,14 +27,14 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.watch.credits import read_credits
 from atoll.protocol.watch.link_files import LinkFiles
 from atoll.protocol.wire.address import RunAddress
-from atoll.protocol.wire.identity import Ed25519Signer, load_or_create_identity
+from atoll.protocol.wire.identity import load_or_create_identity
 from atoll.protocol.wire.messages import decode
 from atoll.protocol.wire.private_link import PrivateLink, split_link
 
 from ...releases.driver import HERE, free_address
 from ...releases.json_fields import is_part
 from ...releases.runs import runs_in
-from ...releases.stored import VERIFIER, by_field, hash_batch, is_kept, read_json, read_phases
+from ...releases.stored import VERIFIER, by_field, hash_batch, is_kept, key_of, read_json, read_phases
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "v12"
 EXPECTED = read_json(FIXTURES / "expected.json")
@@ -49,11 +48,6 @@ REPLACED_SECRET = split_link(EXPECTED["replaced_link"])[1]
 def _work_on_a_copy(tmp_path, monkeypatch):
     monkeypatch.chdir(shutil.copytree(FIXTURES, tmp_path / "v12"))
     monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
-
-
-def key_of(file):
-    """Return the private key that a file held, such as ``host/owner.key``. Its seed is the hash of that path."""
-    return Ed25519Signer.from_seed(hashlib.sha256(file.encode()).digest())
 
 
 def read_tickets(folder):

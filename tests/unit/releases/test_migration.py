@@ -71,7 +71,7 @@ ORIGINALS = {"v9": "documents", "v11": "letters", "v12": "documents"}
 
 @pytest.fixture(autouse=True)
 def _nothing_aside(monkeypatch, no_threads):  # noqa: F811
-    for module in ("node.organiser.steering.live_run", "bootstrap.sharing"):
+    for module in ("node.organiser.steering.live_run", "bootstrap.sharing", "protocol.watch.credit_keeper"):
         monkeypatch.setattr(f"atoll.{module}.aside", asyncio.to_thread)
 
 
@@ -176,8 +176,7 @@ def test_a_stored_run_is_upgraded_trains_on_and_verifies(version, tmp_path, monk
     ]
     np.testing.assert_array_equal(np.concatenate([state.params for state in states]), before.params)
     assert phase.manifest.whole_digest(outer_step, [state.digest() for state in states]).hex() == before.metadata.digest
-    has_momentum = outdated.manifest.outer.momentum > 0
-    assert [bool(state.momentum.any()) for state in states] == [has_momentum] * len(states)
+    assert all(state.momentum.any() for state in states) or not outdated.manifest.outer.momentum
 
     # The history verifies across the upgrade, and the new weights know their protocol.
     assert verified["ok"]

@@ -1,0 +1,177 @@
+"""An upgrade pins exactly the stored files again, and says whether their samples stay the same."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from atoll.node.data import index as indexes
+from atoll.node.data.formats.examples import Example
+from atoll.node.data.index import Index
+from atoll.node.data.pinning import read_pinned
+from atoll.node.data.upgrade import upgraded_data
+from atoll.node.models.data_config import DataConfig
+from atoll.node.organiser.drafts.manifest_defaults import complete
+from atoll.node.organiser.exports.state_folders import read_phases
+from atoll.protocol.base.errors import DataError
+from atoll.protocol.rules import history
+from atoll.protocol.rules.manifest import Manifest
+
+from ...releases.driver import write_rows
+from ...support.mock_hub import COMMIT, NAME
+from ..node.data.data_hub import hub  # noqa: F401
+
+FIXTURES = Path(__file__).parents[2] / "fixtures"
+MODEL = {"width": 8, "heads": 1, "kv_heads": 1, "ffn": 8, "layers": 1, "context": 32}
+FOURTH_READER = {"examples": True, "reader": 4, "sampling": 3}
+
+
+@pytest.fixture(autouse=True)
+def _work_with_an_empty_cache(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
+
+
+def write_sums(file, first=0, answer=str):
+    Path(file).parent.mkdir(exist_ok=True)
+    write_rows(file, ({"prompt": f"{n}+{n}=", "completion": answer(2 * n)} for n in range(first, first + 200)))
+
+
+def outdated(data, retired=FOURTH_READER):
+    """Return a manifest of protocol 10 whose data today's reader has pinned."""
+    tables = complete({"name": "old", "model": MODEL, "data": data}, digest=False)
+    return Manifest.from_dict(tables | {"protocol": 10, "data": tables["data"] | retired})
+
+
+def index_of(table, *folders):
+    return Index.decode(read_pinned(DataConfig.from_table(table), *(Path(each, table["files"]) for each in folders)))
+
+
+def uses(index):
+    """Return each piece of a file with its source, and whether it is for validation."""
+    pairs = zip(index.shards, index.members(), strict=True)
+    return [(each.file.name, each.piece, shard.source, shard.is_validation) for shard, own in pairs for each in own]
+
+
+@pytest.mark.parametrize(
+    ("data", "model", "is_same"),
+    [
+        ({"source": "stdlib"}, {}, True),
+        ({"source": "stdlib", "examples": True}, {"source": "hf"}, False),
+        ({"source": "stdlib", "examples": True, "sampling": 2}, {"tokenizer_hash": "0"}, True),
+        ({"source": "text", "sampling": 2}, {}, False),
+        ({"source": "text", "sampling": 3}, {}, True),
+        ({"source": "text", "sampling": 3}, {"tokenizer": "a/b"}, False),
+        ({"source": "files"} | FOURTH_READER, {}, False),
+        ({"source": "hub"} | FOURTH_READER | {"reader": 5}, {"source": "hf"}, True),
+        ({"source": "files", "examples": True, "reader": 5, "sampling": 2}, {}, False),
+        ({"source": "private"}, {"source": "module"}, True),
+    ],
+)
+def test_the_table_alone_says_whether_the_samples_are_certain_to_stay(data, model, is_same):
+    manifest = Manifest.load(FIXTURES / "v1/run.toml").model_copy(update={"data": data, "model": model})
+    assert history.has_todays_samples(manifest) == is_same
+
+
+@pytest.mark.parametrize(("version", "is_same"), [("v1", False), ("v12", True)])
+def test_pins_that_stay_need_no_file(version, is_same):
+    manifest = Manifest.load(next((FIXTURES / version).rglob("manifest.toml")))
+    upgraded = upgraded_data(manifest)
+    assert upgraded.table == history.upgraded(manifest.model_dump())["data"]
+    assert upgraded.has_same_samples == is_same
+
+
+@pytest.mark.parametrize("version", ["v4", "v5", "v6", "v7", "v8", "v9"])
+def test_an_earlier_index_keeps_its_files_and_sources_and_gains_no_others(version):
+    shutil.copytree(FIXTURES / version, "copy")
+    for folder in (Path("copy"), *Path("copy").glob("*/")):
+        Path(folder, "diary.txt").write_text("Written after signing. " * 100)
+    manifest = read_phases([Path("copy/host")], Manifest.load("copy/host/run.toml"))[0].newest.manifest
+    upgraded = upgraded_data(manifest, copy=[Path("copy")], folders=[Path("copy/host/run.files")])
+    before, after = index_of(manifest.data, "copy/host/run.files"), index_of(upgraded.table)
+    assert (uses(after), after.sources) == (uses(before), before.sources)
+    assert after.held_out or after.excerpts
+    assert not upgraded.has_same_samples
+    assert "positions" not in upgraded.table
+    for key in ("path", "weights", "mix_mb"):
+        assert upgraded.table.get(key) == manifest.data.get(key)
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        {"path": "a", "val_path": "c"},
+        {"path": "a|b", "weights": "3,1"},
+        {"path": "a|b", "weights": "3,1", "val_path": "c"},
+        {"path": f"a|hf://{NAME}", "weights": "1,1"},
+        {"path": f"a|hf://{NAME}/data", "val_path": "c"},
+        {"path": f"hf://{NAME}", "source": "hub"},
+    ],
+    ids=lambda data: " ".join(data.values()),
+)
+def test_the_fourth_reader_keeps_its_samples_if_no_answer_is_blank(data, hub):  # noqa: F811
+    for number, folder in enumerate("abc"):
+        write_sums(f"{folder}/sums.jsonl", 200 * number)
+    manifest = outdated({"source": "files"} | data)
+    write_sums("a/later.jsonl", 1000)
+    hub.files["data/train-later.parquet"] = hub.files["data/train-0.parquet"]
+    upgraded = upgraded_data(manifest)
+    assert upgraded.has_same_samples
+    assert upgraded.table == history.upgraded(manifest.model_dump())["data"]
+
+
+def test_a_hub_data_set_keeps_its_commit_when_its_samples_begin_again(hub):  # noqa: F811
+    manifest = outdated({"source": "hub", "path": f"hf://{NAME}"}, {"examples": True, "reader": 4, "sampling": 2})
+    upgraded = upgraded_data(manifest)
+    assert (upgraded.has_same_samples, upgraded.table["revision"]) == (False, COMMIT)
+
+
+def test_blank_answers_give_other_samples(monkeypatch):
+    write_sums("a/sums.jsonl", answer=lambda total: str(total) if total % 10 else " ")
+    with monkeypatch.context() as fourth_reader:
+        fourth_reader.setattr(Example, "has_blank_answer", False)
+        manifest = outdated({"source": "files", "path": "a", "fill": 1.0})
+    upgraded = upgraded_data(manifest)
+    assert not upgraded.has_same_samples
+    assert upgraded.table["files"] != manifest.data["files"]
+    assert upgraded.table["fill"] != manifest.data["fill"]
+
+
+def test_a_manifest_does_not_begin_to_quote_its_data():
+    turns = ((("system", "a secret"), ("user", str(n)), ("assistant", "yes")) for n in range(200))
+    write_rows("chats.jsonl", ({"messages": [{"role": role, "content": text} for role, text in t]} for t in turns))
+    manifest = outdated({"source": "files", "path": "chats.jsonl"}, {"examples": True})
+    assert manifest.data.pop("system_prompt") == "a secret"
+    assert "system_prompt" not in upgraded_data(manifest).table
+
+
+@pytest.mark.parametrize("fault", ["moved", "edited"])
+def test_a_missing_file_is_named_with_the_fix(fault):
+    write_sums("a/sums.jsonl")
+    manifest = outdated({"source": "files", "path": "a"})
+    Path("a").rename("moved")
+    if fault == "edited":
+        write_sums("a/sums.jsonl", 1)
+    with pytest.raises(DataError, match=r"sums\.jsonl is missing or differs .* --data COPY"):
+        upgraded_data(manifest)
+    assert upgraded_data(manifest, copy=[Path("moved")]).has_same_samples
+
+
+def test_a_missing_index_is_named():
+    with pytest.raises(DataError, match="the list of its files is not on this machine"):
+        upgraded_data(Manifest.load(FIXTURES / "v4/host/run.toml"), copy=[FIXTURES / "v4"])
+
+
+def test_the_pieces_that_were_uploaded_to_a_server_are_enough(monkeypatch):
+    monkeypatch.setattr(indexes, "SHARD_BYTES", 2000)
+    write_sums("a/sums.jsonl")
+    manifest = outdated({"source": "files", "path": "a"})
+    (file,) = index_of(manifest.data).files
+    assert len(file.pieces) > 1
+    Path("uploads").mkdir()
+    for offset, piece in file.ranges():
+        Path("uploads", piece.digest).write_bytes(Path("a/sums.jsonl").read_bytes()[offset : offset + piece.size])
+    shutil.rmtree("a")
+    assert upgraded_data(manifest, folders=[Path("uploads")]).has_same_samples
