@@ -28,8 +28,6 @@ GROUP = 8
 """The most parts whose sequences are shuffled together. A node's first step waits for them."""
 FEW_PARTS = 16
 """Up to this many parts, every node downloads all of the data, and leases are adjacent."""
-MIXED = 4
-"""A node plans for groups of at least so many parts, and fetches a shard that has more parts ahead of time."""
 HELD_OUT_SHARE = 20
 """Without validation files, at most one in this many tokens of a part is held out."""
 

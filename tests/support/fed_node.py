@@ -61,7 +61,7 @@ async def train_together(nodes, is_over, round_seconds=1.0):
     """Run the nodes until ``is_over()``. Each round tops their leases up to two rounds, by the manifest's rule."""
     manifest, cursor = nodes[0].session.manifest, 0
     async with contextlib.AsyncExitStack() as stack:
-        feeds = await asyncio.gather(*(stack.enter_async_context(open_feed(node.session, [], None)) for node in nodes))
+        feeds = await asyncio.gather(*(stack.enter_async_context(open_feed(node.session, None)) for node in nodes))
         tasks = []
         for node, feed in zip(nodes, feeds, strict=True):
             feed.position = lambda: cursor

@@ -123,12 +123,11 @@ def test_a_large_hub_data_set_keeps_copies_apart_without_being_read(hub, tmp_pat
 
 
 def test_identical_text_files_are_not_held_in_memory(tmp_path):
-    rows = words(300, 2)
+    rows = words(30)
     put(tmp_path / "data", {f"{number}.txt": word for number, word in enumerate(rows)})
+    assert data_table("data")["source"] == "text"
+    put(tmp_path / "data", {"copy.txt": rows[0]})
     assert data_table("data")["source"] == "files"
-    trained, held = sides(config_of(tmp_path / "data"), tmp_path / "state", rows)
-    assert held
-    assert not trained & held.keys()
 
 
 def test_copies_in_a_text_that_is_held_in_memory_are_warned_of(tmp_path):

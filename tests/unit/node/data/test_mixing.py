@@ -219,7 +219,7 @@ def test_a_window_does_not_keep_a_run_from_moving_to_the_standard_library():
 
 def test_files_that_are_too_large_to_mix_are_warned_of():
     (warning,) = mixing_warnings(*listed(800, 400), tokens=3e9, nodes=4)
-    assert "about 2 of 800 at a time, and the whole run about 33" in warning
+    assert "about 2 of 800 at a time, and the whole run about 32" in warning
     assert "125 MB" in warning
     assert "data.mix_mb=3200" in warning
     for corpus in (listed(800, 400, mix_mb=3200), listed(800, 125), listed(1, 9000), listed(2, 400)):

@@ -51,7 +51,7 @@ def predicted(*batches):
 
 @pytest.mark.parametrize("estimate", [0.5, 1.0, 2.0])
 def test_no_token_is_predicted_twice_in_an_epoch_whatever_the_estimate(tmp_path, estimate):
-    put(tmp_path / "data", {"train.bin": np.arange(1, 9001, dtype="<u2").tobytes()})
+    put(tmp_path / "data", {"train.bin": np.arange(1, 9251, dtype="<u2").tobytes()})
     samples = samples_of(DataConfig(**sharded_table(tmp_path / "data")), tmp_path / "state", WIDE, estimate)
     held_out, units, seen = set(predicted(*samples.validation())), samples.schedule.units, set()
     assert 40 <= len(held_out) <= 64  # The first token of each excerpt is not predicted.
