@@ -192,11 +192,21 @@ def phase_row(phase: Phase) -> PhaseRow:
         tokens=phase.bases[0].tokens,
         time=transition.time,
         summary=printable("; ".join(parts), MAX_SUMMARY),
-        has_new_data="data.files" in changes or "data.weights" in changes,
+        has_new_data="data.files" in changes or "data.weights" in changes or _restarts_samples(phase),
         is_delegated=bool(phase.delegate) and not phase.is_tuned,
         is_tuned=phase.is_tuned,
         done=phase.done,
     )
+
+
+def _restarts_samples(phase: Phase) -> bool:
+    """Return whether a phase is an upgrade after which the same files give other samples."""
+    previous = phase.previous
+    if previous is None or not previous.needs_upgrade or phase.needs_upgrade:
+        return False
+    from atoll.protocol.rules import history
+
+    return not history.has_todays_samples(previous.manifest)
 
 
 def announcement_row(log: PhaseLog) -> AnnouncementRow | None:

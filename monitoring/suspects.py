@@ -8,7 +8,6 @@ from typing import Any, TypedDict
 
 from atoll.protocol.audit.records import ShortRecord, TrackRecord
 from atoll.protocol.base.units import several
-from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.offenders import Riding
 from atoll.protocol.watch.lies import LieRow
 
@@ -35,10 +34,6 @@ class Suspect(TypedDict):
     pardon: str | None
 
 
-def removal_of(manifest: Manifest) -> None:  # TEMPORARY
-    return None
-
-
 def ban_of(peer: str) -> str:
     """Return the command that removes a peer."""
     return f"atoll run ban ADDRESS --key owner.key {shlex.quote(peer)}"
@@ -61,7 +56,6 @@ def suspects(
     *,
     names: Mapping[str, str],
     banned: Collection[str],
-    removal: None = None,  # TEMPORARY
     audits: Audits | None = None,
 ) -> list[Suspect]:
     """Return a row for each finding, the gravest first. A removed member is less urgent than one that takes part.

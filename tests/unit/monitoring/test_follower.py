@@ -32,11 +32,13 @@ def follow(run, body, history, count=1):
     [
         pytest.param("tokens", {}, 800, id="eight times the median"),
         pytest.param("tokens", {"clipped": (0, 0, 0, 255), "last_sends": 1}, 100, id="a rejected portion"),
-        pytest.param("steps", {}, 5000, id="an older run credits all that was averaged"),
+        pytest.param("steps", {}, 5000, id="a stored chain of protocol 6 credits all that was averaged"),
     ],
 )
 def test_the_leaderboard_has_the_tokens_that_the_chain_counts(history, by, record, tokens):
     run = run_of(by=by)
+    if by == "steps":
+        run = run.replace(protocol=6)
     body = commit(run, [100, 100, 100, 5000], **record)
     follow(run, body, history)
     credits = {peer: contributor.tokens for peer, contributor in history.contributors().items()}

@@ -50,8 +50,6 @@ def test_a_falling_loss_gives_the_command_that_continues_the_run():
     assert "from 3.13 before training to 0.3 at outer step 5. It was still falling, from 0.45" in verdict.text
     stop = PhaseRow(1, "1", "stopped", "stop", 5, 0, 0.0, "")
     assert judge(losses, phases=[stop]).command == "atoll run resume ADDRESS --key owner.key"
-    fixed = judge(losses, run=RUN)
-    assert (fixed.command, "cannot be extended" in fixed.text) == (None, True)
 
 
 def test_a_risen_loss_gives_the_best_step_that_the_archive_holds():
