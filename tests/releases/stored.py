@@ -10,6 +10,8 @@ import msgspec
 import pytest
 from safetensors.numpy import load_file
 
+from atoll.node.models.files import looking_in
+from atoll.node.organiser.drafts.manifest_verify import verify
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import Ed25519Signer
@@ -26,6 +28,12 @@ def key_of(file):
 
 def read_json(file):
     return json.loads(Path(file).read_text())
+
+
+def cache_model_files(file):
+    """Put the model's files that a manifest pins into the cache, where a peer of its run has them."""
+    with looking_in(Path(file).with_suffix(".files")):
+        verify(Manifest.load(file))
 
 
 def is_kept(file, loaded):

@@ -12,7 +12,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from atoll.__main__ import run
 from atoll.monitoring.history import History
 from atoll.node.data.loader import open_samples
 from atoll.node.hosting.folder import HostFolder
@@ -30,7 +29,16 @@ from ...real.harness import START
 from ...releases.driver import free_address
 from ...releases.json_fields import is_part
 from ...releases.runs import runs_in
-from ...releases.stored import VERIFIER, by_field, hash_batch, hash_tensors, is_kept, read_json, read_phases
+from ...releases.stored import (
+    VERIFIER,
+    by_field,
+    cache_model_files,
+    hash_batch,
+    hash_tensors,
+    is_kept,
+    read_json,
+    read_phases,
+)
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "v10"
 EXPECTED = read_json(FIXTURES / "expected.json")
@@ -123,7 +131,7 @@ def test_an_audited_run_replays_to_the_same_state_credits_and_findings(atoll, fo
 @pytest.mark.slow
 @pytest.mark.parametrize("folder", ["host", pytest.param("node", marks=pytest.mark.long)])
 def test_a_padded_model_is_exported_with_the_same_weights_and_its_system_prompt(atoll, folder):
-    assert run(["manifest", "check", "host/run.toml"]) == 0  # This puts the tokenizer into the cache, as a node does.
+    cache_model_files("host/run.toml")
     exported = atoll("export", folder, "-o", "model") | {"tensors": hash_tensors("model/model.safetensors")}
     assert is_part(EXPECTED["exports"][folder], exported | {"vocab": read_json("model/config.json")["vocab_size"]})
     assert 'SYSTEM """the reef"""' in Path("model/Modelfile").read_text()

@@ -16,6 +16,8 @@ from atoll.node.models.files import looking_in
 from atoll.node.organiser.drafts.manifest_verify import verify
 from atoll.protocol.rules.manifest import Manifest
 
+from ...releases.stored import cache_model_files
+
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "v2"
 EXPECTED = json.loads((FIXTURES / "expected.json").read_text())
 
@@ -32,6 +34,7 @@ def test_a_manifest_keeps_its_run_id_and_matches_its_files(name):
     assert (manifest.protocol, manifest.run_id.hex()) == (2, EXPECTED["run_ids"][name])
     assert Manifest.from_toml(manifest.to_toml()).run_id == manifest.run_id
     assert run(["manifest", "check", f"{name}.toml"]) == 0
+    cache_model_files(f"{name}.toml")
 
 
 def test_an_own_module_keeps_its_trained_and_frozen_tensors_and_its_buffers(tmp_path):
@@ -45,7 +48,7 @@ def test_an_own_module_keeps_its_trained_and_frozen_tensors_and_its_buffers(tmp_
 
 
 def test_a_state_folder_replays_and_exports_the_same_adapter(atoll):
-    assert run(["manifest", "check", "run.toml"]) == 0  # This puts the base model into the cache.
+    cache_model_files("run.toml")
     verified = atoll("verify", "state", "--complete")
     assert verified["digest"] == json.loads(Path("export/atoll.json").read_text())["digest"]
     assert atoll("export", "state", "-o", "again")["digest"] == verified["digest"]
@@ -53,7 +56,7 @@ def test_a_state_folder_replays_and_exports_the_same_adapter(atoll):
 
 
 def test_a_new_run_starts_from_an_exported_adapter():
-    assert run(["manifest", "check", "run.toml"]) == 0  # This puts the base model into the cache.
+    cache_model_files("run.toml")
     options = ["--init-from", "export", "--data", "corpus"]
     assert run(["manifest", "new", "-o", "next.toml", *options]) == 0
     assert run(["manifest", "sign", "next.toml", "--key", "owner.key"]) == 0

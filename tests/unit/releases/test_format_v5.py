@@ -15,7 +15,6 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from atoll.__main__ import run
 from atoll.bootstrap.archive import read_delegation
 from atoll.monitoring.history import History
 from atoll.node.monitor.events import read_events
@@ -35,6 +34,7 @@ from ...real.harness import START
 from ...releases.driver import free_address
 from ...releases.json_fields import is_part
 from ...releases.runs import runs_in
+from ...releases.stored import cache_model_files
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "v5"
 EXPECTED = json.loads((FIXTURES / "expected.json").read_text())
@@ -110,10 +110,8 @@ def test_a_folder_verifies_with_the_same_result(atoll, folder):
 
 
 @pytest.mark.slow
-def test_a_lora_run_verifies_with_the_same_result(atoll, capsys):
-    # The replay needs the pinned files in the cache, where a node has them and where this check puts them.
-    assert run(["manifest", "check", "tuned/run.toml"]) == 0
-    capsys.readouterr()
+def test_a_lora_run_verifies_with_the_same_result(atoll):
+    cache_model_files("tuned/run.toml")
     assert is_part(EXPECTED["verify"]["tuned/node"], atoll("verify", "tuned/node"))
 
 

@@ -14,7 +14,6 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from atoll.__main__ import run
 from atoll.bootstrap.archive import read_delegation
 from atoll.monitoring.history import History
 from atoll.node.monitor.events import read_events
@@ -35,7 +34,7 @@ from ...recomputed_averages import read_commit
 from ...releases.driver import free_address
 from ...releases.json_fields import is_part
 from ...releases.runs import runs_in
-from ...releases.stored import VERIFIER, hash_tensors, read_phases
+from ...releases.stored import VERIFIER, cache_model_files, hash_tensors, read_phases
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "v6"
 EXPECTED = json.loads((FIXTURES / "expected.json").read_text())
@@ -63,10 +62,8 @@ def bodies():
 
 
 @pytest.fixture
-def _loop_files(capsys):
-    """Put the pinned files of the loop's run into the cache, where a peer has them."""
-    assert run(["manifest", "check", "loop/run.toml"]) == 0
-    capsys.readouterr()
+def _loop_files():
+    cache_model_files("loop/run.toml")
 
 
 def setting(manifest, key):

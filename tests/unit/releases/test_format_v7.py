@@ -16,7 +16,6 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from atoll.__main__ import run
 from atoll.bootstrap.archive import read_delegation
 from atoll.monitoring.alerts.tracker import Alerts
 from atoll.monitoring.history import History
@@ -36,7 +35,7 @@ from ...real.harness import START
 from ...releases.driver import free_address
 from ...releases.json_fields import is_part
 from ...releases.runs import runs_in
-from ...releases.stored import VERIFIER, hash_tensors, read_json, read_phases
+from ...releases.stored import VERIFIER, cache_model_files, hash_tensors, read_json, read_phases
 from ...support.mock_hub_uploads import logged_in
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "v7"
@@ -164,9 +163,8 @@ def test_a_folder_exports_the_same_model(atoll, folder):
     assert is_part(EXPECTED["exports"][folder], exported | {"tensors": hash_tensors("model/model.safetensors")})
 
 
-def test_the_state_of_a_loop_replays_and_exports_the_tensors_with_which_it_ended(atoll, capsys):
-    assert run(["manifest", "check", "loop/run.toml"]) == 0  # This puts the pinned files into the cache.
-    capsys.readouterr()
+def test_the_state_of_a_loop_replays_and_exports_the_tensors_with_which_it_ended(atoll):
+    cache_model_files("loop/run.toml")
     assert is_part(EXPECTED["verify"]["loop/state"], atoll("verify", "loop/state"))
     atoll("export", "loop/state", "-o", "model")
     exported = load_file("model/model.safetensors")

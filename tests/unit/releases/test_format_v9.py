@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from atoll.__main__ import run
 from atoll.monitoring.compute.server_traffic import read_limits, read_month_use, read_traffic
 from atoll.monitoring.history import History
 from atoll.monitoring.results.epochs import read_epoch
@@ -31,7 +30,7 @@ from ...real.harness import START
 from ...releases.driver import free_address
 from ...releases.json_fields import is_part
 from ...releases.runs import runs_in
-from ...releases.stored import hash_tensors, is_kept, read_json
+from ...releases.stored import cache_model_files, hash_tensors, is_kept, read_json
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "v9"
 EXPECTED = read_json(FIXTURES / "expected.json")
@@ -127,8 +126,7 @@ def test_the_commits_of_int2_replay_to_the_same_state_and_model(atoll, folder):
 @pytest.mark.slow
 def test_a_rehearsing_run_verifies_and_exports_the_same_adapter(atoll, monkeypatch):
     monkeypatch.chdir("rehearsed")
-    # The replay needs the pinned files in the cache, where a node has them and where this check puts them.
-    assert run(["manifest", "check", "run.toml"]) == 0
+    cache_model_files("run.toml")
     assert is_part(EXPECTED["verify"]["rehearsed/node"], atoll("verify", "node"))
     exported = atoll("export", "node", "-o", "model") | {"tensors": hash_tensors("model/adapter_model.safetensors")}
     assert is_part(EXPECTED["exports"]["rehearsed/node"], exported)

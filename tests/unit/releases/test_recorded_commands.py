@@ -12,8 +12,10 @@ from ...releases import record_commands
 from ...releases.released import INTERFACE
 
 RECORDED = json.loads((INTERFACE / "commands.json").read_text())
-REMOVED = {}
+REMOVED = {"atoll manifest new": ["--protocol"]}
 """The recorded options that are gone, by command. CHANGELOG.md has an upgrade step for each."""
+REMOVED_ERRORS = {"RoundVoid"}
+"""A recorded name that was only an alias of an internal exception."""
 
 
 @pytest.fixture(scope="module")
@@ -82,4 +84,5 @@ def test_the_variables_are_still_named_in_the_sources():
 
 
 def test_each_error_keeps_its_exit_code():
-    assert RECORDED["exit_codes"].items() <= record_commands.exit_codes().items()
+    recorded = {name: code for name, code in RECORDED["exit_codes"].items() if name not in REMOVED_ERRORS}
+    assert recorded.items() <= record_commands.exit_codes().items()

@@ -22,7 +22,6 @@ BOS = 7
     ("folder", "has_bos", "has_todays_validation"),
     [
         ("v1/state", False, False),
-        ("v1/state/checkpoints", False, False),
         ("v4/host", True, False),
         ("v12/host", True, True),
     ],

@@ -24,7 +24,7 @@ from ...support.mock_hub import COMMIT, NAME
 from ..node.data.data_hub import hub  # noqa: F401
 
 FIXTURES = Path(__file__).parents[2] / "fixtures"
-MODEL = {"width": 8, "heads": 1, "kv_heads": 1, "ffn": 8, "layers": 1, "context": 32}
+MODEL = {"width": 8, "heads": 1, "kv_heads": 1, "ffn": 8, "layers": 1, "context": 128}
 FOURTH_READER = {"examples": True, "reader": 4, "sampling": 3}
 
 
@@ -143,7 +143,9 @@ def test_a_manifest_does_not_begin_to_quote_its_data():
     turns = ((("system", "a secret"), ("user", str(n)), ("assistant", "yes")) for n in range(200))
     write_rows("chats.jsonl", ({"messages": [{"role": role, "content": text} for role, text in t]} for t in turns))
     manifest = outdated({"source": "files", "path": "chats.jsonl"}, {"examples": True})
-    assert manifest.data.pop("system_prompt") == "a secret"
+    tables = manifest.model_dump()
+    assert tables["data"].pop("system_prompt") == "a secret"
+    manifest = Manifest.from_dict(tables)
     assert "system_prompt" not in upgraded_data(manifest).table
 
 
