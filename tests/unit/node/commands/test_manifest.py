@@ -474,7 +474,7 @@ def test_exit_codes(hand: Path, tmp_path: Path, capsys: pytest.CaptureFixture[st
     newer.write_text("protocol = 99\n")
     capsys.readouterr()
     assert run(["manifest", "check", str(newer)]) == 8
-    assert "newer.toml: the run speaks protocol version 99" in capsys.readouterr().err
+    assert "newer.toml: the run speaks protocol 99" in capsys.readouterr().err
     hand.write_text("protocol = 99\n" + hand.read_text())
     assert run(["manifest", "sign", str(hand), "--key", str(tmp_path / "k")]) == 8
 

@@ -292,7 +292,7 @@ import sys, typing
 from atoll.__main__ import run
 assert run(["--help"]) == 0 and "pydantic" not in sys.modules
 from pydantic.fields import FieldInfo
-from atoll.protocol.rules.manifest import CodecSection
+from atoll.protocol.rules.tables.codec_section import CodecSection
 CodecSection.model_fields["name"].annotation = typing.Literal["int8", "int2"]
 CodecSection.model_fields["bits"] = FieldInfo(annotation=int, default=2)
 run(["manifest", "new", "--help"])
