@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from typing import Any
 
 from atoll.protocol.base.units import format_duration
-from atoll.protocol.rules.phases import UPGRADE_ADVICE
 
 from .transfers import DOWNLOADS
 
@@ -139,7 +138,7 @@ class Waits:
         reason = str(event.get("reason") or "")
         if reason.startswith("for "):  # Such as "for a round".
             reason = "" if reason == "for a round" else f"it waits {reason}"
-        if state == "paused" and reason == UPGRADE_ADVICE:
+        if state == "paused" and reason:  # Only the wait for an upgrade has one.
             doing, reason = reason, ""
         self._begin(f"{doing} ({reason})" if doing and reason else doing)
         self._is_training = state == "training"

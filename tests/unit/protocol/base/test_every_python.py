@@ -68,15 +68,15 @@ def test_without_the_newer_characters_this_python_has_the_tables_of_python_3_11(
 @pytest.mark.parametrize("name", NAMES, ids=ascii)
 def test_a_name_may_be_newer_than_python(name):
     body = encode(record_of(name))
-    assert name_in(encode((body, SIGNER.sign(record_bytes(body))))) == name  # As 0.7.0 signs it on a newer Python.
+    assert name_in(encode((body, SIGNER.sign(record_bytes(body))))) == name
     assert Manifest.make(name, parameters=10, theta0="00" * 32).name == name
     assert check_name(name) == harmless(name) == name
     assert is_metric_name(name)
 
 
 @pytest.mark.parametrize("name", NAMES, ids=ascii)
-def test_a_peer_publishes_only_characters_that_every_release_accepts(name):
-    assert name_in(seal_record(record_of(f"{name} \U0001fab8 礁"), SIGNER)) == "reef ? \U0001fab8 礁"
+def test_a_peer_publishes_its_name_whatever_its_python_knows(name):
+    assert name_in(seal_record(record_of(f"{name} \U0001fab8 礁"), SIGNER)) == f"{name} \U0001fab8 礁"
 
 
 def test_an_announcement_may_have_the_digits_of_any_python():
