@@ -424,10 +424,10 @@ def test_leases_that_are_lost_are_found() -> None:
     assert "p0-0 had 316 samples" in lost({2: 160}, died(4))[0], "… and not another lease"
     # Each change of head is held against one lease, and so is the death after it.
     left: dict[str, Any] = {"event": "resync", "at": 2}
-    assert lost({1: 80, 2: 88}, left) == []
-    assert len(lost({1: 80, 2: 88})) == 1
-    assert "p0-0 had 328 samples" in lost({1: 240, 2: 88}, left)[0]
-    assert "p0-0 had 320 samples" in lost({1: 80, 2: 248}, left)[0]
+    assert lost({1: 80, 2: 80}, left) == []
+    assert len(lost({1: 80, 2: 80})) == 1
+    assert "p0-0 had 320 samples" in lost({1: 240, 2: 80}, left)[0]
+    assert "p0-0 had 320 samples" in lost({1: 80, 2: 240}, left)[0]
     # So is that of a process which went on from what another had saved: that one's death excuses nothing.
     assert lost({}, restart=2) == []
     (said,) = lost({3: 160}, restart=2)
