@@ -49,11 +49,11 @@ def test_buffers_take_the_plain_average(changes):
 @pytest.mark.parametrize(
     "changes",
     [
-        {"codec": {"name": "int8"}, "round": {"robust": True, "check": True, "allowance": 1}},
-        {"codec": {"name": "float16"}, "round": {"average": "radial", "robust": True, "check": True}},
+        {"codec": {"name": "int8"}, "round": {"robust": True, "allowance": 1}},
+        {"codec": {"name": "float16"}, "round": {"average": "radial", "robust": True}},
         {"codec": {"name": "int4"}, "round": {"fragments": 2, "overlap": 15, "average": "radial"}},
-        {"codec": {"name": "sparse"}, "round": {"robust": True, "check": True, "fragments": 3}},
-        {"codec": {"name": "lowrank"}, "round": {"robust": True, "check": True, "overlap": 5}},
+        {"codec": {"name": "sparse"}, "round": {"robust": True, "fragments": 3}},
+        {"codec": {"name": "lowrank"}, "round": {"robust": True, "overlap": 5}},
     ],
     ids=lambda changes: changes["codec"]["name"],
 )

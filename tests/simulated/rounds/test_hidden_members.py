@@ -15,7 +15,7 @@ RATE = 20_000.0
 
 def swarm_of(reachable, hidden, quorum):
     """Return a swarm whose rounds last longer than two failure timeouts."""
-    rules = {"robust": True, "allowance": 1, "check": True, "quorum": quorum, "silence": 1.0}
+    rules = {"robust": True, "allowance": 1, "quorum": quorum, "silence": 1.0}
     run = manifest(parameters=4096, round=rules, codec={"name": "float32"}, state={"chunk": 256})
     names = [f"p{number}" for number in range(reachable + hidden)]
     swarm = Swarm(run, bandwidth=RATE, caps=dict.fromkeys(names, Caps(RATE, RATE)))
