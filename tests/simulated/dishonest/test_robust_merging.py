@@ -7,7 +7,7 @@ from statistics import median
 
 import pytest
 
-from atoll. import RecentClipping
+from atoll.monitoring.follower import Follower
 from atoll.node.monitor.snapshot import Snapshot
 from atoll.node.monitor.status import render
 from atoll.protocol.rules.counting.work import credited
@@ -71,7 +71,7 @@ def test_status_names_an_offender_from_the_commit_log():
     found = []
 
     async def program(transport):
-        clipping = RecentClipping(transport, swarm.manifest, FastSigner("visitor"))
+        clipping = Follower(transport, swarm.manifest, FastSigner("visitor"))
         for step in (1, 4):
             while (head := swarm.life("p0").peer.head).outer_step < step:
                 await asyncio.sleep(0.1)

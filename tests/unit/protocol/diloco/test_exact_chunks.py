@@ -33,7 +33,7 @@ def spans(layout):
 def members(count):
     stated = dict.fromkeys(Member.__struct_fields__[: -len(Member.__struct_defaults__) or None], 0)
     return [
-        Member(**stated | {"peer": f"p{number}", "weight": 100, "steps": 50, "incarnation": bytes(16)})
+        Member(**stated | {"peer": f"p{number}", "weight": 100, "steps": 50, "nonce": bytes(16)})
         for number in range(count)
     ]
 
