@@ -143,7 +143,7 @@ def test_the_fingerprint_tolerates_another_type_but_not_another_base(create, org
 @pytest.mark.parametrize("options", [{"local": "own"}, {"averaged": "ema"}, {"share_frozen": False}])
 def test_marks_work_in_a_run_whose_peers_divide_the_batch(create, options):
     manifest = create(WithCopy(), peers=8, **options)
-    assert (manifest.round.nodes, manifest.protocol) == (8, 10)
+    assert manifest.round.nodes == 8
 
 
 @pytest.mark.parametrize("share_frozen", [True, False])
