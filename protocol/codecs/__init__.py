@@ -24,10 +24,6 @@ from .union import Union
 
 
 def _by_name(*codecs: Codec) -> dict[str, Codec]:
-    for codec in codecs:
-        # With an inherited version, an older node would call the manifest invalid instead of asking for an update.
-        if "protocol" not in vars(type(codec)):
-            raise TypeError(f"{type(codec).__name__} must set `protocol` to the version that introduces it")
     return {codec.name: codec for codec in codecs}
 
 

@@ -41,8 +41,6 @@ class Codec(ABC):
     """The name under which :func:`~atoll.protocol.codecs.get_codec` finds the codec."""
     summary: ClassVar[str] = ""
     """What the reference of the manifest says about the codec, if its name does not say enough."""
-    protocol: int
-    """The protocol version that introduced the codec. A manifest that names it gets at least this version."""
     version: ClassVar[int] = 1
     """The version of the wire format. The manifest pins it (``codec.version``), so that all peers of a run agree."""
     lossless: ClassVar[bool]

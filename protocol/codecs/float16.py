@@ -18,7 +18,6 @@ class Float16(Codec):
     """
 
     name = "float16"
-    protocol = 1
     kernels = family("float16")
     lossless = False
     device_encoder = "floats_torch"

@@ -14,7 +14,6 @@ class Float32(Codec):
     """Encodes each value in 4 bytes as little-endian IEEE binary32."""
 
     name = "float32"
-    protocol = 1
     lossless = True
     device_encoder = "floats_torch"
 

@@ -25,7 +25,6 @@ class Int2(Codec):
 
     name = "int2"
     summary = "blockwise; 14 times less"
-    protocol = 9
     kernels = family("int2") | PRODUCTS
     lossless = False
     level_bits = 2

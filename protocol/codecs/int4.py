@@ -23,7 +23,6 @@ class Int4(Codec):
 
     name = "int4"
     summary = 'blockwise; 7.5 times less traffic than "float32"'
-    protocol = 1
     kernels = family("int4") | PRODUCTS
     lossless = False
     level_bits = 4

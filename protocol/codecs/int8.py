@@ -27,7 +27,6 @@ class Int8(Codec):
     """
 
     name = "int8"
-    protocol = 1
     kernels = family("int8") | PRODUCTS
     lossless = False
     level_bits = 8

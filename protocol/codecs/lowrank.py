@@ -14,7 +14,6 @@ class LowRank(Int4):
 
     name = "lowrank"
     summary = "matrices as factors"
-    protocol = 1
     has_factors = True
     kernels = Int4.kernels | {"matrix_times", "times_matrix", "outer_add", "orthonormal"}
     loss_cost = 0.0

@@ -16,8 +16,6 @@ from .kernels_numba import DENSITIES
 STRETCH = 4096
 KEPT = 64
 """The lowest density, and that of a manifest without ``codec.density``."""
-DENSITY_PROTOCOL = 4
-"""The protocol version that introduced the other densities."""
 NEW_DENSITY = 256
 """The density of new runs. Lower ones cost more loss (docs/reference/planner.md)."""
 LOSS_COSTS = {64: 1.2, 128: 0.6, 256: 0.3}
@@ -44,7 +42,6 @@ class Sparse(Codec):
 
     name = "sparse"
     summary = "only the largest values; see density"
-    protocol = 1
     version = 2
     """Version 1 encoded averages as ``int8``."""
     kernels = family("sparse")
@@ -61,8 +58,6 @@ class Sparse(Codec):
         self.density = density
         self.name, self.averages = with_density(self.name, density), with_density(self.averages, density)
         self.loss_cost = LOSS_COSTS[density]
-        if density != KEPT:
-            self.protocol = DENSITY_PROTOCOL
 
     def encoded_size(self, n: int) -> int:
         whole, rest = divmod(n, STRETCH)

@@ -9,8 +9,6 @@ from atoll.protocol.base.validation_errors import shown
 from .access_section import MAX_PEERS
 from .values import Section, Strings, check_peer_id
 
-AUDIT_PROTOCOL = 10
-
 
 class AuditSection(Section):
     """The ``[audit]`` table. Apart from the members' statements, it changes no rule of a round or a commit."""

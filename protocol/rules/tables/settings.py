@@ -103,10 +103,6 @@ class Settings(Section):
         """Whether the manifest has an earlier protocol. Its chains can be read and checked, but not continued."""
         return self.protocol < PROTOCOL
 
-    @property
-    def is_steerable(self) -> bool:
-        return True  # TEMPORARY
-
     @cached_property
     def ruleset(self) -> Ruleset:
         if not self.is_outdated:

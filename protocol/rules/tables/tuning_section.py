@@ -24,8 +24,6 @@ CODEC_KEYS = ("outer.optimizer", "outer.lr", "outer.momentum", "codec.error_feed
 """The settings that follow the codec."""
 TUNED_KEYS = (*CHOSEN_KEYS, *SIZE_KEYS, *CODEC_KEYS)
 MAX_CHANGES = 2048
-DATE_PROTOCOL = 8
-"""The version from which the owner can sign a new date."""
 
 
 class TuningSection(Section):
