@@ -160,9 +160,8 @@ class Session:
         """The transport on which the chains of the current phase are opened."""
         return self.steering.transport
 
-    def bootstrap(self, given: Sequence[PeerId] = ()) -> Sequence[PeerId]:
+    def bootstrap(self) -> Sequence[PeerId]:
         """Return the bootstrap peers: those of the run's address, and any that the organiser has added."""
-        # TEMPORARY: `given` is unused
         return self.steering.follower.gossip.bootstrap
 
     @asynccontextmanager

@@ -54,7 +54,7 @@ def test_a_node_and_an_observer_wait_in_good_health_without_the_data(tmp_path):
 
 def test_a_loop_waits_and_trains_after_the_upgrade(lab):  # noqa: F811
     path, key, address = lab.folder / "run.toml", lab.folder / "owner.key", lab.folder / "address"
-    settings = {"round": {"silence": silence(), "quorum": 1}}
+    settings = {"round": {"silence": silence(), "quorum": 1}, "access": {"admit": "open"}}
     created = atoll.create_run(tabular(), path, key=key, inner_steps=12, rounds=2, settings=settings)
     path.write_text(outdated(created, load_identity(key)).to_toml())
     serving = ["--listen", LOOPBACK, "--address-file", address, "--state", lab.folder / "bootstrap"]
@@ -73,7 +73,9 @@ def test_a_loop_waits_and_trains_after_the_upgrade(lab):  # noqa: F811
         log = lab.folder / "loop" / EVENT_FILE
 
         def is_waiting():
-            return log.exists() and any(event.get("state") == "paused" for event in read_events(log))
+            events = list(read_events(log)) if log.exists() else []
+            assert not [event for event in events if event["event"] == "exit"]
+            return any(event.get("state") == "paused" for event in events)
 
         until("the loop waits", is_waiting, START)
         upgrade(lab.here, f"@{address}", key)
