@@ -84,7 +84,7 @@ def test_status_names_an_offender_from_the_commit_log():
     assert [[row["peer"] for row in rows] for rows in found] == [[], ["sim-p2"]]
     snapshot = Snapshot(RunAddress(swarm.manifest.run_id, (SEED,)), (), 0, offenders=found[1])
     assert snapshot.to_json(0.0)["offenders"] == found[1]
-    *_, offenders, command = render(snapshot, 0.0).notes
+    *_, offenders, _, command = render(snapshot, 0.0).notes
     assert "sim-p2: heavily in " in offenders.plain
     assert command.plain == "atoll run ban ADDRESS --key owner.key sim-p2"
 
