@@ -395,8 +395,8 @@ class PhaseFollower:
         for chain in chains:
             disk = stack.enter_context(contextlib.closing(self._disks.open(store_folder(chain))))
             stores.append((chain, Store(disk, chain.run_id, chain.layout, warn=self._warn, start=chain.start)))
-        if self._is_node:
-            return [max(stores, key=lambda each: (each[1].seen.outer_step, each[1].seen.height))]
+        if self._is_node:  # Every node has a store of the first stage, so that one loses a tie.
+            return [max(reversed(stores), key=lambda each: each[1].seen.outer_step)]
         return stores
 
     def _warn(self, message: str) -> None:
