@@ -26,7 +26,7 @@ class RestingNode:
         session = SimpleNamespace(
             transport=transport,
             signer=swarm.signer(transport),
-            phases=None,
+            phases=SimpleNamespace(has_ended=lambda chain: False),
             files=SimpleNamespace(),
             store=SimpleNamespace(seen=GENESIS),
             event=lambda event, **fields: None,
