@@ -656,7 +656,7 @@ class Steering:
         say(f"signed change {phase.number} at outer step {phase.outer_step}; {several(len(given), 'peer')} took it")
         nodes = frozenset(peer for peer in nodes if phase.manifest.admits(peer, self._transport.passes))
         observers = {record.peer for record in self.records if record.state == "observing"}  # They join a phase too.
-        followed = await self._wait_for(nodes, phase, wait, nodes_in) - observers
+        followed = await self._wait_for(nodes, phase, wait, nodes_in) - (observers - nodes)
         rest = "; the others follow when they hear of it, and `atoll status` shows them" if nodes - followed else ""
         if nodes | followed:
             say(f"{len(followed)} of {several(len(nodes | followed), 'node')} followed{rest}")
