@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from atoll.bootstrap import roles
-from atoll.bootstrap.entry import IDENTITY_FILE, PORT_FILE, Run, run_bootstrap
-from atoll.bootstrap.options import BootstrapOptions
+from atoll.bootstrap.entry import IDENTITY_FILE, run_bootstrap
+from atoll.bootstrap.options import BootstrapOptions, Run
+from atoll.bootstrap.ports import PORT_FILE
 from atoll.protocol.base.errors import WrongRun
 from atoll.protocol.libp2p.peers.peer_cache import FILE
 from atoll.protocol.libp2p.transport import HivemindTransport

@@ -19,7 +19,7 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, read_model_table
 from atoll.node.models.data_config import DataConfig
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
-from atoll.node.runtime.session import open_session
+from atoll.node.runtime.session_start import SessionOptions, start_session
 from atoll.node.training.learner import Learner
 from atoll.protocol.libp2p.peers.discovery import Discovery
 from atoll.protocol.wire.messages import Span
@@ -46,7 +46,7 @@ from ..trainers.processes import until
 from .owner_commands import atoll, key
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")]
-STEERABLE = {"access": {"steerable": True}, "budget": {"rounds": 100_000}}
+ENDLESS = {"budget": {"rounds": 100_000}}
 
 
 class ArchivedSwarm(Swarm):
@@ -85,7 +85,7 @@ def test_nodes_follow_every_kind_of_change(tmp_path):
     (other := tmp_path / "anneal").mkdir()
     (other / "words.txt").write_text("".join(f"word {number * 31 % 977} follows\n" for number in range(40_000)))
     with place(tmp_path) as here:
-        swarm = ArchivedSwarm(here, small_manifest(text_folder(tmp_path / "text"), **STEERABLE))
+        swarm = ArchivedSwarm(here, small_manifest(text_folder(tmp_path / "text"), **ENDLESS))
         a, b = swarm.start("a"), swarm.start("b", "--finish", "stay")
 
         def run(*arguments):
@@ -158,7 +158,7 @@ def test_a_returning_node_learns_the_changes_before_it_acts_on_its_saved_setting
         return await greet(self, item)
 
     async def announcements(address):
-        async with open_session(
+        options = SessionOptions(
             address=address,
             state=tmp_path / "node",
             prefix="node",
@@ -171,13 +171,14 @@ def test_a_returning_node_learns_the_changes_before_it_acts_on_its_saved_setting
             echo=None,
             needs_data=False,
             defers_model=True,
-        ) as session:
+        )
+        async with start_session(options) as session:
             return [told.text for told in session.phases.announcements]
 
     monkeypatch.setattr(Discovery, "_greet", greet_from_afar)
     key(tmp_path / "owner.key", OWNER)
     with place(tmp_path) as here:
-        swarm = ArchivedSwarm(here, small_manifest(text_folder(tmp_path / "text"), **STEERABLE))
+        swarm = ArchivedSwarm(here, small_manifest(text_folder(tmp_path / "text"), **ENDLESS))
         assert asyncio.run(announcements(swarm.address)) == []
         steer(here, swarm.address, "announce", "Welcome back")
         assert asyncio.run(announcements(swarm.address)) == ["Welcome back"]
@@ -192,7 +193,7 @@ def test_stages_and_an_observer_follow(tmp_path):
         batch=2,
         stages={"count": 2},
         round={"inner_steps": 30, "quorum": 1, "silence": silence()},
-        **STEERABLE,
+        **ENDLESS,
     ).sign(OWNER)
     with place(tmp_path) as here:
         swarm = ArchivedSwarm(here, manifest)
@@ -349,7 +350,7 @@ def test_a_trainer_keeps_its_optimizer_state_unless_the_run_is_rewound(ranks, tm
 def test_a_new_bootstrap_peer_joins_the_run_and_training_continues(tmp_path):
     key(tmp_path / "owner.key", OWNER)
     with place(tmp_path) as here:
-        swarm = ArchivedSwarm(here, small_manifest(text_folder(tmp_path / "text"), round={"quorum": 1}, **STEERABLE))
+        swarm = ArchivedSwarm(here, small_manifest(text_folder(tmp_path / "text"), round={"quorum": 1}, **ENDLESS))
         node = swarm.start("a")
         command = ["bootstrap", "-m", str(tmp_path / "run.toml"), "--state", str(tmp_path / "second")]
         second = Process(here, "second", [*command, "--listen", LOOPBACK])
