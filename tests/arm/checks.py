@@ -88,7 +88,7 @@ def test_an_arm_node_and_a_native_one_average_their_work_and_hold_the_same_state
 
 
 def test_an_arm_peer_and_a_native_one_accept_each_others_averages():
-    """A check of protocol 10 compares bytes, which ``int2`` would change at the least difference in rounding."""
+    """A check compares bytes, which ``int2`` would change at the least difference in rounding."""
     root = Path(__file__).parents[2]
     ours = {kind: Chunk(kind, CONTRIBUTIONS) for kind in FORMATS}
     sent = {kind: hexed(chunk.attest()) for kind, chunk in ours.items()}
