@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from statistics import median
 
+import numpy as np
 import pytest
 from msgspec.structs import replace
 
@@ -104,9 +105,9 @@ def with_entries(change):
 
 @pytest.mark.slow
 @pytest.mark.long_after(1)
-@pytest.mark.parametrize("allowance", [0, 1])
-def test_two_members_commit_with_an_absent_third_only_without_allowances(allowance, monkeypatch):
-    swarm = swarm_of(5, 100, allowance=allowance)
+@pytest.mark.parametrize("is_robust", [False, True])
+def test_two_members_commit_with_an_absent_third_only_without_robust_merging(is_robust, monkeypatch):
+    swarm = swarm_of(5, 100, robust=is_robust)
     absent = with_entries(lambda place, m: None if place else replace(m, peer="sim-absent", reachable=False))
     seals = sealing(monkeypatch, absent)
     swarm.hosts["absent"], swarm.ignored = swarm.network.host("absent"), {*LIARS, "absent"}
@@ -114,7 +115,7 @@ def test_two_members_commit_with_an_absent_third_only_without_allowances(allowan
     override(swarm, "_check_mean", lambda *_: None)
     run_until(swarm, 3, seals)
     alone = [commit for commit in swarm.commits.values() if commit.body.seal in seals]
-    assert bool(alone) == (not allowance)
+    assert bool(alone) == (not is_robust)
 
 
 def test_a_commit_needs_the_votes_of_a_quorum():
@@ -268,7 +269,7 @@ def test_a_ticket_grants_speed():
         swarm.add(name)
     run_until(swarm, 4)
     members = averaging(swarm)[-1].seal.members
-    sizes = rules.merging.sizes(members, range(5))
+    sizes = rules.merging.sizes(members, range(5)).with_speeds(np.ones(5))
     assert sizes.lengths[0] > 3
     assert sizes.lengths[1] == 1
     assert sizes.shares[0] == pytest.approx(2 * sizes.shares[1])

@@ -269,7 +269,7 @@ def test_a_leader_cannot_propose_an_average_of_a_chunk_that_it_was_not_given(uns
         override(current.voter, "propose", proposing)
 
     override(swarm, "_corrupt", usurp)
-    swarm.play(8)
+    swarm.play(16)  # A hash decides when it leads.
     assert swarm.false
     assert not any(map(swarm.spoiled, swarm.commits.values()))
 
