@@ -7,7 +7,7 @@ a run of today never loads it. docs/spec/history.md is the specification.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from atoll.protocol.base.errors import ManifestError
 from atoll.protocol.wire.ticket import MAX_GRANT, MAX_SPEED
@@ -16,11 +16,50 @@ from .ruleset import Ruleset
 from .versions import PROTOCOL, RETIRED
 
 if TYPE_CHECKING:
-    from .phases import Phase
-    from .tables.settings import Settings
+    from .tables.access_section import AccessSection
+    from .tables.budget_section import BudgetSection
+    from .tables.round_section import RoundSection
 
 
-def ruleset(manifest: Settings) -> Ruleset:
+class _Settings(Protocol):
+    """What this module reads of a manifest, whose module imports this one."""
+
+    @property
+    def protocol(self) -> int: ...
+
+    @property
+    def round(self) -> RoundSection: ...
+
+    @property
+    def budget(self) -> BudgetSection: ...
+
+    @property
+    def access(self) -> AccessSection: ...
+
+    @property
+    def model(self) -> Mapping[str, Any]: ...
+
+    @property
+    def data(self) -> Mapping[str, Any]: ...
+
+
+class _Phase(Protocol):
+    """What this module reads of a :class:`.phases.Phase`, whose module imports this one."""
+
+    @property
+    def first(self) -> _Settings: ...
+
+    @property
+    def manifest(self) -> _Settings: ...
+
+    @property
+    def previous(self) -> _Phase | None: ...
+
+    @property
+    def needs_upgrade(self) -> bool: ...
+
+
+def ruleset(manifest: _Settings) -> Ruleset:
     """Return the rules of an outdated manifest's chains."""
     version = manifest.protocol
     rules = manifest.round
@@ -37,17 +76,17 @@ def ruleset(manifest: Settings) -> Ruleset:
     )
 
 
-def has_granters(phase: Phase) -> bool:
+def has_granters(phase: _Phase) -> bool:
     """Return whether the badges of every server that the owner has signed were valid in an outdated phase."""
     return phase.first.protocol >= 5
 
 
-def ranks_by_number(phase: Phase) -> bool:
+def ranks_by_number(phase: _Phase) -> bool:
     """Return whether an outdated phase outranks all with a lower number, whoever has signed them."""
     return phase.first.protocol < 7
 
 
-def check_outdated(phase: Phase) -> None:
+def check_outdated(phase: _Phase) -> None:
     """Raise :class:`ManifestError` if the transition to an outdated phase is one that its nodes would have refused."""
     assert phase.previous is not None
     if not phase.previous.needs_upgrade:
@@ -56,7 +95,7 @@ def check_outdated(phase: Phase) -> None:
         raise ManifestError("this run can be changed only after `atoll run upgrade`")
 
 
-def has_todays_samples(manifest: Settings) -> bool:
+def has_todays_samples(manifest: _Settings) -> bool:
     """Return whether the pinned data of an outdated manifest is certain to give the samples that it gives today.
 
     The converters do not matter, because their text is what was pinned.
