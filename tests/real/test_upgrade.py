@@ -89,8 +89,8 @@ def test_a_stored_host_upgrades_its_run_and_its_link_still_admits_nodes(today):
 @pytest.mark.cold
 def test_a_run_that_0_11_0_has_hosted_continues_and_a_node_of_that_release_is_told_to_update(today):
     earlier = release("0.11.0", today)
-    options = ("--no-observer", "--no-audit")
-    host, address = earlier.host(*options, rounds=2000, plan=("--data", f"{HERE}/sums.jsonl", "--set=round.quorum=2"))
+    plan = ("--data", f"{HERE}/sums.jsonl", "--set=round.quorum=2", "--no-observer", "--no-audit")
+    host, address = earlier.host(rounds=2000, plan=plan)
     names = ("first", "second")
     nodes = [earlier.join("node", name, address, "--max-upload", "128kbit", data=()) for name in names]
     nodes[0].wait_for("digest", 2 * START, round=ROUNDS)
@@ -98,7 +98,7 @@ def test_a_run_that_0_11_0_has_hosted_continues_and_a_node_of_that_release_is_to
     stored = [earlier.json("verify", "verify", folder) for folder in ("host", *names)]
     last = max(stored, key=lambda verified: verified["head"]["outer_step"])
 
-    host = today.start("host", "host", "--state", f"{HERE}/host", *options, "--json")
+    host = today.start("host", "host", "--state", f"{HERE}/host", "--json")
     assert json.loads(host.wait("its address", host.out.read_text))["address"] == address
     nodes = [today.join("node", name, address, data=()) for name in names]
     commit = train_on(nodes, last["head"]["outer_step"])
