@@ -28,7 +28,6 @@ from atoll.protocol.diloco.robust import counted_within
 from atoll.protocol.diloco.round_schedule import Schedule
 from atoll.protocol.membership.seats import ROTATION
 from atoll.protocol.rules.counting.budget import STRETCH, has_passed, steps_per_round, stretch_of, tokens_left
-from atoll.protocol.rules.counting.contributions import averaged_of
 from atoll.protocol.rules.counting.work import OPEN_SPEED, Work, token_multiple, work_of
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.offenders import ROUNDS
@@ -95,9 +94,6 @@ class PastRosters:
         """The members whose tokens are not believed, because they were clipped heavily or rode free."""
         self._steps_per_round = 0.0
         """The median member's steps for the planned tokens of a round, by the last commit that averaged."""
-        self._disbelieved = 0.0
-        """The tokens that the chain counts and this process does not: those of suspects, and beyond a peer's multiple.
-        It stays 0 with a budget by tokens, as in a hosted run."""
 
         # This peer's part of the batch
         self._speeds: dict[str, float] = {}
@@ -215,7 +211,7 @@ class PastRosters:
         elif any(member.steps for member in body.seal.members):
             self._late_starters |= {member.peer for member in body.seal.members if not member.steps}
         if is_by_tokens and body.outer_step == manifest.outer_steps:
-            self._advice.note_end(body.tokens, self._disbelieved)
+            self._advice.note_end(body.tokens)
         trainers = body.seal.members
         if body.chunks:
             # Leave out the members that brought nothing and ask for no samples, since they are not training. After a
@@ -316,10 +312,6 @@ class PastRosters:
         self._suspects = suspects_of(self._clipped)
         if has_passed(body, ROTATION * self._rules.fragments, manifest):
             self.yielding = min(work, key=lambda peer: work[peer].counted)
-        if (
-            not manifest.ruleset.credits_counted_work
-        ):  # Otherwise the chain's count is taken as it is (see ``work_of``).
-            self._disbelieve(body)
 
     def _whole_rounds_in(self, work: dict[str, Work]) -> dict[str, int]:
         """Return the allowed tokens of the members that have trained for exactly one round.
@@ -359,8 +351,7 @@ class PastRosters:
         if self._context.replica is None:
             return 1.0
         position = self._context.replica.position
-        tokens = position.tokens - self._disbelieved
-        return stretch_of(position.head.outer_step, tokens, self._manifest, self._steps_per_round)
+        return stretch_of(position.head.outer_step, position.tokens, self._manifest, self._steps_per_round)
 
     @property
     def can_wait(self) -> bool:
@@ -378,19 +369,6 @@ class PastRosters:
         # A peer that has missed one round still trains its own share, so the others must not take that over.
         share = min(self._budget_share, self._share_before or 1.0)
         return share * tokens_left(position.head.outer_step, position.tokens, self._manifest)
-
-    def _disbelieve(self, body: Body) -> None:
-        """Take the tokens of a commit that are not believed out of the budget's count."""
-        averaged = zip(body.seal.members, averaged_of(body.seal, body.chunks, self._manifest.layout), strict=True)
-        disbelieved = sum(tokens * (1 - self._believed_share(member)) for member, tokens in averaged if member.weight)
-        self._advice.note_disbelieved(self._disbelieved, self._disbelieved + disbelieved)
-        self._disbelieved += disbelieved
-
-    def _believed_share(self, member: Member) -> float:
-        """Return the share of a member's stated tokens that is believed."""
-        if member.peer in self._suspects:
-            return 0.0
-        return self._work[member.peer].allowed / member.weight
 
     def forget(self, peer: PeerId) -> None:
         self._token_multiples.pop(peer, None)

@@ -7,6 +7,7 @@ from statistics import median_high
 from atoll.protocol.base.refusal_log import Events
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import Member, Roster
+from atoll.protocol.wire.ticket import MAX_GRANT
 
 SURPLUS = 1.5
 """A node tells its user if it keeps training this multiple of its allowance."""
@@ -49,10 +50,10 @@ class UncountedWorkAdvice:
         return member.steps if self._rules.nodes else member.weight
 
     def _remedy(self, times_median: float, allowance: int) -> str:
-        wanted = min(round(times_median), self._manifest.ruleset.max_speed)
+        wanted = min(round(times_median), MAX_GRANT)
         if self._rules.nodes:
             remedy = "All nodes of this run should take equally many steps"
-        elif allowance == self._manifest.ruleset.max_speed:
+        elif allowance == MAX_GRANT:
             remedy = "No run allows more; with several GPUs, run one node on each"
         elif self._manifest.access.has_tickets:
             remedy = f"Ask the organiser for an invitation from `atoll ticket issue --speed {wanted}`"
@@ -62,36 +63,19 @@ class UncountedWorkAdvice:
             remedy += ". If this is a loop of your own, take `run.batch_size` samples in each step instead"
         return remedy
 
-    def note_disbelieved(self, before: float, after: float) -> None:
-        """Warn when the tokens that this peer does not count have grown enough to make the run overshoot."""
-        limit = OVERSHOOT * self._manifest.round_tokens * self._manifest.budget.rounds
-        if before < limit <= after:
-            self._warn_organiser(
-                f"the run may train over {OVERSHOOT:.0%} more tokens than its budget, and repeat some "
-                "data, because the work of members that are clipped or exceed their allowance does not count. "
-                "`atoll status` and the run's page show who they are"
-            )
-
-    def note_end(self, tokens: int, disbelieved: float) -> None:
-        """Warn if even the shortest rounds have not kept a run by tokens within its budget.
-
-        Args:
-            tokens: The tokens of the chain at its last commit.
-            disbelieved: Those of them that this peer does not count.
-        """
+    def note_end(self, tokens: int) -> None:
+        """Warn if even the shortest rounds have not kept the ``tokens`` of a finished chain within its budget."""
         start = self._manifest.start
         budget_rounds = self._manifest.budget.rounds
         planned_rounds = budget_rounds - start.head.outer_step / self._rules.fragments
-        trained_rounds = (tokens - start.tokens - disbelieved) / self._rules.every
+        trained_rounds = (tokens - start.tokens) / self._rules.every
         excess_rounds = trained_rounds - planned_rounds
         one_inner_step = 1 / self._rules.inner_steps
         if excess_rounds > max(OVERSHOOT * budget_rounds, one_inner_step):
-            self._warn_organiser(
+            message = (
                 f"the run has trained {excess_rounds / budget_rounds:.0%} more tokens than its budget, "
                 "probably because nodes keep training while a round forms. If you extend it or start another, raise "
                 "round.inner_steps to make rounds longer"
             )
-
-    def _warn_organiser(self, message: str) -> None:
-        """Every peer logs such a warning, because any of them may be the organiser's, but few show it."""
-        self._events("warning", message=message, for_organiser=True)
+            # Every peer logs it, because any of them may be the organiser's, but few show it.
+            self._events("warning", message=message, for_organiser=True)

@@ -55,7 +55,9 @@ def test_one_trainer_with_a_plain_outer_step_equals_local_training(
         monkeypatch.setattr(SimulatedIsland, "pull", 0.0)
     rules = {"quorum": 1, "overlap": tau, "merge": merge, "silence": 2.0}
     rules |= {"eager": 1.0} if merge == "eager" else {}
-    swarm = Swarm(manifest(**several(round=rules, budget={"rounds": 5}, **PLAIN)), latency=0.25, steps={"p1": 3000.0})
+    # The run id orders the coordinators. With a few ids, so short a run never has three rounds in flight.
+    settings = manifest(**several(round=rules, budget={"rounds": 5}, **PLAIN)).replace(name="one trainer")
+    swarm = Swarm(settings, latency=0.25, steps={"p1": 3000.0})
     finish, dice, drawn = Round.run, np.random.default_rng(tau), dict[bytes, bool]()
 
     async def draw(current: Round) -> Commit:

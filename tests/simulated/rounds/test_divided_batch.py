@@ -147,7 +147,7 @@ def test_a_node_is_told_the_remedy_if_most_members_are_too_slow_for_a_batch_of_o
     play(swarm)
     ((_, name, fields),) = swarm.named("warning")
     assert name == "p0"
-    assert "`atoll run set round.allowance=" in fields["message"]
+    assert "should take equally many steps" in fields["message"]
 
 
 @pytest.mark.long
@@ -156,7 +156,7 @@ def test_clipped_members_cannot_use_up_the_budget():
     liars = {swarm.hosts[name].peer_id for name in ("p0", "p1")}
     honest = sum(one.weight for body in play(swarm) for one in body.seal.members if one.peer not in liars)
     assert honest > 0.85 * 12 * swarm.manifest.round.every
-    assert sorted(warned_of_overshoot(swarm)) == sorted(swarm.hosts)
+    assert warned_of_overshoot(swarm) == []  # The chain does not count their tokens.
 
 
 def test_members_leave_a_roster_that_omits_most_of_them():
@@ -321,10 +321,12 @@ def test_a_reversed_update_is_removed_from_its_own_stage_only(monkeypatch):
     swarm.add_lanes(5)
     swarm.network.run(swarm.until(lambda: len(swarm.done) == 10, 600))
     assert swarm.violations == []
-    counted = {event.name: event.fields["counted"] for event in swarm.named("commit") if event.fields["averaged"]}
-    assert counted.pop("a1") < 0.05
-    assert len(counted) == 9
-    assert min(counted.values()) > 0.7
+    last = {event.name: event.fields for event in swarm.named("commit") if event.fields["averaged"]}
+    assert last.pop("a1")["counted"] < 0.05
+    assert len(last) == 9
+    # A lane with more steps than the median counts less too, so the others are judged by their clipping alone.
+    clipped = {peer: share for fields in last.values() for peer, share in fields["clipped"].items()}
+    assert [peer[-2:] for peer, share in clipped.items() if share >= 0.3] == ["a1"]
 
 
 @pytest.mark.long_after(1)
