@@ -261,7 +261,7 @@ def _may_pass(error: AtollError) -> bool:
 def _allowed(session: Session, devices: Sequence[str]) -> Sequence[str]:
     """Return the devices that the box's allowance lets it use, and warn if that leaves some idle."""
     manifest, badge = session.manifest, session.transport.admission.badge
-    if not manifest.round.is_guarded or manifest.access.admit == "open":
+    if not manifest.round.robust or manifest.access.admit == "open":
         return devices
     lanes = max(manifest.round.allowance, decode(badge, Badge).claim.ticket.speed if badge else 1)
     if len(devices) > (most := lanes * manifest.stages.count):
