@@ -119,7 +119,7 @@ class FileCheck:
                 index = survey.index
             await aside(partial(hub.check_sources, data, index))
             return Finding("data", "ok", "it can be fetched from the Hugging Face Hub")
-        if listed is not None:
+        if data.is_sharded and listed is not None:
             await aside(partial(hub.check_sources, data, Index.decode(listed)))
         if data.path is not None:
             return await aside(partial(_check_copy, data, listed))
