@@ -53,6 +53,7 @@ class ModelledSteering(Steering):
         self._swarm = swarm
         self.folder = folder
         self.client = self._transport = self._log = ModelledClient(swarm)
+        self._upgrades = {}
 
     async def look(self):
         return self._swarm.phase
