@@ -12,8 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from atoll.protocol.rules.versions import PROTOCOL
-
 from ...releases.driver import DRAFT, ROUNDS
 from ...releases.released import FIXTURES, TREE
 from ..harness import LOOPBACK, START, Process, disagreements, place
@@ -54,7 +52,7 @@ def test_the_oldest_and_the_newest_python_train_together_and_end_without_a_warni
             return Process(here, name, ["node", address, *options], python=python)
 
         shutil.copy(FIXTURES["0.1.0"] / "text.txt", "text.txt")
-        draft = DRAFT.format(protocol=PROTOCOL, quorum=2, rounds=ROUNDS).replace("released", NAME)
+        draft = DRAFT.format(quorum=2, rounds=ROUNDS).replace("released", NAME)
         Path("run.toml").write_text(draft, encoding="utf-8")
         output(newest, "sign", "manifest", "sign", "run.toml", "--key", "owner.key")
         serving = ["bootstrap", "-m", "run.toml", "--state", "server", "--listen", LOOPBACK, "--http", "off", "--json"]

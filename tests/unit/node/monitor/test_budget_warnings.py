@@ -16,14 +16,13 @@ from tests.simulated.swarm import manifest
 
 
 def exceed_budget(events):
-    """Give both warnings about the budget, and one that concerns any peer."""
+    """Give the warning about the budget, and one that concerns any peer."""
     advice = UncountedWorkAdvice(manifest(round={"by": "tokens", "every": 100, "grace": 0}), events)
-    advice.note_disbelieved(0, 1e9)
-    advice.note_end(10**9, 0)
+    advice.note_end(10**9)
     events("warning", message="the disk is full")
 
 
-@pytest.mark.parametrize(("is_for_organiser", "count"), [(False, 0), (True, 2)])
+@pytest.mark.parametrize(("is_for_organiser", "count"), [(False, 0), (True, 1)])
 def test_an_observer_shows_them_and_a_node_does_not(is_for_organiser, count):
     out = io.StringIO()
     echo = ConsoleEcho(LogStyle.plain, console=Console(file=out), is_for_organiser=is_for_organiser)
@@ -41,4 +40,4 @@ def test_a_server_shows_each_once_although_its_observer_has_them_too():
     exceed_budget(archive_events(EventLog(None).write, shown.append))
     exceed_budget(EventLog(None, echo=observed.append).write)
     shown += [ObserverLines().line(json.dumps(event).encode()) or "" for event in observed]
-    assert sum("than its budget" in line for line in shown) == 2
+    assert sum("than its budget" in line for line in shown) == 1
