@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from atoll.node.monitor.command_warnings import print_warning
-from atoll.node.organiser.drafts.summaries import data_line, data_use
+from atoll.node.organiser.drafts.summaries import data_use
 from atoll.protocol.base.errors import DataError, ManifestError, SignatureError
 from atoll.protocol.base.printable import printable
 
@@ -128,12 +128,8 @@ def check(file: FileArgument) -> int:
     from atoll.protocol.sync.files import files_beside
 
     raw, outdated = _open(file)
-    if outdated is not None:  # Its data was read by rules that are gone, and the upgrade checks it.
-        typer.echo(f"ok: run id {outdated.run_id.hex()}, signed by {outdated.owner}")
-        typer.echo(data_line(Tables.of(outdated.model_dump())))
-        return 0
     digest = has_digest(raw) or bool(raw.get("signature"))
-    manifest = _load(file, digest=digest)
+    manifest = outdated or _load(file, digest=digest)
     problems = []
     tables: Tables | None = None
     try:
@@ -154,7 +150,8 @@ def check(file: FileArgument) -> int:
     missing = data_here(tables.data, tables.model.context, files_beside(file))
     typer.echo(f"ok: run id {manifest.run_id.hex()}, signed by {manifest.owner}")
     describe(manifest, tables)
-    print_notes(data_use(manifest, file))
+    if outdated is None:  # Counting the epochs would need the reader that has made the index.
+        print_notes(data_use(manifest, file))
     if tables.data.source not in ("hub", "private"):
         typer.echo(f"data here: {'the same' if missing is None else missing}")
     return 0

@@ -90,6 +90,7 @@ def test_a_draft_of_today_cannot_have_a_retired_field(capsys):
     assert "round.check no longer exists" in capsys.readouterr().err
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("file", SIGNED, ids=lambda file: str(file.relative_to(FIXTURES)))
 @pytest.mark.parametrize("command", ["show", "check"])
 def test_a_signed_manifest_opens_and_names_the_upgrade(command, file, capsys):
@@ -97,6 +98,7 @@ def test_a_signed_manifest_opens_and_names_the_upgrade(command, file, capsys):
     said = capsys.readouterr()
     assert Manifest.load(file).run_id.hex() in said.out
     assert "atoll run upgrade" in said.err
+    assert command == "show" or "\nmodel: " in said.out
 
 
 @pytest.fixture
