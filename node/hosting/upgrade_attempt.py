@@ -27,6 +27,10 @@ NO_COMMIT = (
     "no peer has a commit of it, and nodes that are offline may; start those, or continue without their work with "
     "`atoll run upgrade`"
 )
+FEW_NODES = (
+    "too few nodes confirm its newest state, and those that are offline may be further; start them, or continue "
+    "without their work with `atoll run upgrade`"
+)
 
 
 async def try_upgrade(steering: Steering, attempt: Attempt) -> Result:
@@ -48,8 +52,8 @@ async def _upgrade(steering: Steering, attempt: Attempt) -> Result:
     bases, _ = await steering.bases(None)
     if not attempt.knows_all_commits and not any(base.head.height for base in bases):
         return Result("failed", [NO_COMMIT])
-    if attempt.needs_nodes and steering.state_warnings():
-        return Result("failed")
+    if steering.state_warnings():  # Waiting costs nothing, because no round could start without those nodes either.
+        return Result("failed", [FEW_NODES])
 
     with remembering():
         proposal = await steering.upgrade([Path(path) for path in attempt.copy])

@@ -14,9 +14,7 @@ import msgspec
 from atoll.protocol.base.retry import RetryDelay
 from atoll.protocol.rules.phases import Phase
 
-NODES_RETURN_WITHIN = 45.0
-"""Seconds after the server's start in which only a state that nodes confirm is signed. They may have trained on."""
-RETRY_AFTER = (10.0, 60.0)
+RETRY_AFTER = (10.0, 30.0)
 """The least and the most seconds between two attempts."""
 OUTDATED = "This run has the rules of an earlier atoll"
 
@@ -26,8 +24,6 @@ class Attempt(msgspec.Struct, frozen=True):
 
     copy: list[str]
     """The paths of the server's ``--data``."""
-    needs_nodes: bool
-    """Whether to wait rather than sign a state that too few nodes confirm."""
     knows_all_commits: bool
     """Whether this folder has served the run from its start. Otherwise an empty archive proves nothing."""
 
@@ -75,23 +71,17 @@ class Upgrader:
             return
 
         self.say(f"{OUTDATED}. The server upgrades it as soon as it knows the newest state.")
-        loop = asyncio.get_running_loop()
-        started = loop.time()
         delay = RetryDelay(*RETRY_AFTER)
         told: list[str] = []
         while newest().needs_upgrade:
-            patience = started + NODES_RETURN_WITHIN - loop.time()
-            result = await attempt(Attempt(list(self.copy), patience > 0, self.knows_all_commits))
+            result = await attempt(Attempt(list(self.copy), self.knows_all_commits))
             if result.status != "failed":
                 self._report(result)
                 return
             if result.lines and result.lines != told:
                 told = result.lines
                 self.say(f"The server cannot upgrade the run yet, and will try again: {' '.join(told)}")
-            seconds = delay.next()
-            if patience > 0:
-                seconds = min(seconds, max(started + NODES_RETURN_WITHIN - loop.time(), 0.0))
-            await asyncio.sleep(seconds)
+            await asyncio.sleep(delay.next())
 
     def _report(self, result: Result) -> None:
         if result.status == "refused":

@@ -6,8 +6,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 from atoll.bootstrap.archive import keep_manifest
-from atoll.node.hosting.upgrade_attempt import NO_COMMIT, try_upgrade
-from atoll.node.hosting.upgrading import NODES_RETURN_WITHIN, Upgrader
+from atoll.node.hosting.upgrade_attempt import FEW_NODES, NO_COMMIT, try_upgrade
+from atoll.node.hosting.upgrading import Upgrader
 from atoll.node.organiser.steering.audits import propose_audits
 from atoll.node.organiser.steering.bans import propose_ban
 from atoll.node.organiser.steering.changes import Change
@@ -185,31 +185,24 @@ def test_a_finished_run_is_upgraded_only_by_an_extension(update_atoll, tmp_path)
     hosted(outdated(3, rounds=4), scenario, tmp_path)
 
 
-@pytest.mark.parametrize("do_nodes_return", [True, False])
-def test_a_server_waits_for_nodes_that_are_ahead_of_its_archive(update_atoll, tmp_path, do_nodes_return):
+def test_a_server_waits_for_nodes_that_are_ahead_of_its_archive(update_atoll, tmp_path):
     async def scenario(terminal):
         run = terminal.run
         await terminal.reach(3)
-        archived = (await run.points()).bases[0].head.outer_step
         await run.stop_archive()
         await run.train(5)
         reached = run.outer_step()
         await update_atoll(run, ["archive"])
         task, lines = start_upgrader(terminal)
-        await asyncio.sleep(NODES_RETURN_WITHIN / 3)
+        await asyncio.sleep(300)
         assert run.log.newest.needs_upgrade
-        if do_nodes_return:
-            for name in NODES:
-                run.restart(name)
+        assert FEW_NODES in lines[-1]
+        for name in NODES:
+            run.restart(name)
         await task
         step = run.log.newest.outer_step
+        assert step >= reached
         assert any(line.startswith(f"Upgraded the run at outer step {step}.") for line in lines)
-        assert (step >= reached) == do_nodes_return
-        assert any("too few nodes confirm" in line for line in lines) != do_nodes_return
-        if not do_nodes_return:
-            assert step >= archived > 0
-            for name in NODES:
-                run.restart(name)
         await terminal.reach(reached + 2)
 
     hosted(outdated(12), scenario, tmp_path)
