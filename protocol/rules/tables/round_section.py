@@ -163,11 +163,6 @@ class RoundSection(Section):
         return rounds_in_flight(self.overlap, self.fragments, self.inner_steps)
 
     @property
-    def is_guarded(self) -> bool:
-        """Whether a member's work counts only within its allowance. See also :attr:`contributors`."""
-        return self.robust and self.allowance > 0
-
-    @property
     def contributors(self) -> int:
         """The fewest full contributions in a round that averages.
 
