@@ -20,6 +20,7 @@ from atoll.node.hub.access import cache_home, check_space
 from atoll.node.models import files
 from atoll.node.models.config import read_model_table, to_toml
 from atoll.node.models.huggingface.pretrained import pin_settings
+from atoll.node.models.layer_files import SINGLE_WEIGHTS
 from atoll.node.models.module import GAP, INVENTORY_FILE, Inventory
 from atoll.node.organiser.drafts.admission import asks_for_link, prepare_link, with_tickets
 from atoll.node.organiser.drafts.given import check_rules, spelled
@@ -280,8 +281,8 @@ def _store(inventory: Inventory, initial: dict[str, torch.Tensor], frozen: dict[
             Path(folder, INVENTORY_FILE).write_bytes(msgspec.json.encode(inventory))
             save_file(initial, Path(folder, files.INITIAL_FILE))
             if frozen:
-                save_file(frozen, Path(folder, files.SINGLE_WEIGHTS))
-                names["weights_hash"] = files.SINGLE_WEIGHTS
+                save_file(frozen, Path(folder, SINGLE_WEIGHTS))
+                names["weights_hash"] = SINGLE_WEIGHTS
             return {field: files.add_part({name: Path(folder, name)}) for field, name in names.items()}
 
 

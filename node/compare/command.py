@@ -203,7 +203,7 @@ def _finder(results: Results, options: CompareOptions) -> Any:
     any_code = by_subject(results.found.values()) if options.any_code else {}
 
     def find(job: Job) -> Mapping[str, Any] | None:
-        found = results.get(job.key(code_version(job.row.scenario.real)))
+        found: Mapping[str, Any] | None = results.get(job.key(code_version(job.row.scenario.real)))
         if found is None and any_code:
             found = next((any_code[subject] for subject in job.subjects() if subject in any_code), None)
         return found

@@ -20,7 +20,7 @@ from atoll.node.models.config import AnyModelConfig
 from atoll.node.models.data_config import MAX_SYSTEM_PROMPT, DataConfig
 from atoll.protocol.base.errors import DataError, UsageError
 from atoll.protocol.sync.file_list import OnProgress, local_paths, parse_index
-from atoll.protocol.sync.locations import SEPARATOR, is_alias
+from atoll.protocol.sync.locations import SCHEME, SEPARATOR, is_alias
 
 from . import hub, text
 from .cache import write_atomically
@@ -84,7 +84,7 @@ def as_list(paths: Paths | None) -> list[str]:
 def absolute(paths: Paths | None) -> list[str]:
     """Return local paths as absolute paths, and Hub names and aliases as they are."""
     return [
-        path if path.startswith(hub.SCHEME) or is_alias(path) else os.path.abspath(os.path.expanduser(path))
+        path if path.startswith(SCHEME) or is_alias(path) else os.path.abspath(os.path.expanduser(path))
         for path in as_list(paths)
     ]
 
@@ -102,7 +102,7 @@ def join_paths(paths: Paths | None) -> str | None:
 def sharded_table(data: Paths, val_data: Paths | None = None, text_field: str | None = None) -> dict[str, Any]:
     """Return the ``[data]`` table that reads these local paths or Hub names shard by shard."""
     paths = as_list(data)
-    is_hub = bool(paths) and all(path.startswith(hub.SCHEME) for path in paths + as_list(val_data))
+    is_hub = bool(paths) and all(path.startswith(SCHEME) for path in paths + as_list(val_data))
     table = {"path": join_paths(data), "val_path": join_paths(val_data), "text_field": text_field}
     return {"source": "hub" if is_hub else "files"} | {key: value for key, value in table.items() if value}
 
@@ -132,7 +132,7 @@ def data_table(
         if val_data or (text_field and paths == ["stdlib"]):
             raise UsageError(f"--val-data and --text-field describe files, and do not go with --data {paths[0]}")
         return {"source": paths[0]} | ({"text_field": text_field} if text_field else {})
-    is_local = not any(path.startswith(hub.SCHEME) for path in paths + as_list(val_data))
+    is_local = not any(path.startswith(SCHEME) for path in paths + as_list(val_data))
     if is_local and "weights" not in (further or {}):
         for path in paths:
             text.refuse_keys(Path(path))

@@ -39,6 +39,7 @@ from .formats.documents import find_columns
 from .formats.streams import Source
 from .hub import Location, address_of, repository_of, survey_hub
 from .index import Index, IndexedFile
+from .layout import Split
 from .pinning import complete_survey, pin_survey, progress_watcher, read_pinned, with_epoch_units
 from .sources import has_sources
 from .survey import Survey, survey_selection
@@ -96,7 +97,7 @@ def upgraded_data(manifest: Manifest, *, copy: Sequence[Path] = (), folders: Seq
         return UpgradedData(table, has_same_samples=True)
     if pinned.weights and pinned.epoch_units:  # The window of a mixture has followed from its old positions.
         pinned = pinned.model_copy(update={"epoch_units": None})
-    budget_units = manifest.round_tokens * manifest.budget.rounds // model.context
+    budget_units = int(manifest.round_tokens) * manifest.budget.rounds // model.context
     return UpgradedData(with_epoch_units(pinned, model, budget_units).to_table(), has_same_samples=False)
 
 
@@ -221,7 +222,7 @@ def _survey_group(
             column = find_columns(Source(file.name, path), config)
         except NoTextColumn:  # A new run would have to name the column that this one has been trained on.
             column = str(file.column)
-        split = "validation" if is_validation else "train"
+        split: Split = "validation" if is_validation else "train"
         files.append(Candidate(file.name, file.size, path, split=split, column=column, root=file.name))
     return survey_selection(Selection(files), config, tokenizer, progress_watcher())
 
@@ -231,7 +232,7 @@ def _survey_hub_files(entries: Sequence[_Entry], config: DataConfig, tokenizer: 
     files = []
     for file, _, is_validation in entries:
         _, name = address_of(config, file)
-        split = "validation" if is_validation else "train"
+        split: Split = "validation" if is_validation else "train"
         files.append(Candidate(name, file.size, digest=file.pieces[0].digest, is_named=True, split=split))
     config, _ = address_of(config, entries[0].file)
     folder = posixpath.commonpath([posixpath.dirname(file.name) for file in files])

@@ -390,7 +390,7 @@ class PhaseFollower:
         """
         chains = self.phase.manifest.chains
         if self._is_node:
-            chains = [chain for chain in chains if self._disks.has(store_folder(chain))] or chains[:1]
+            chains = tuple(chain for chain in chains if self._disks.has(store_folder(chain))) or chains[:1]
         stores = []
         for chain in chains:
             disk = stack.enter_context(contextlib.closing(self._disks.open(store_folder(chain))))

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 import msgspec
 
 from atoll.node.hub.access import REPOSITORY, REVISION, list_files
+from atoll.node.models.layer_files import SINGLE_WEIGHTS
 from atoll.protocol.base.errors import ConfigError, NetworkError, UsageError
 
 from .. import files
@@ -213,7 +214,7 @@ class PretrainedExport:
             if self._fill(model, tensors):
                 model = self._on_base(tensors)
                 whole = {name: tensor.contiguous().clone() for name, tensor in model.state_dict().items()}
-                save_file(whole, folder / files.SINGLE_WEIGHTS, {"format": "pt"})
+                save_file(whole, folder / SINGLE_WEIGHTS, {"format": "pt"})
         (folder / "config.json").write_text(json.dumps(_with_dtype(settings, self._dtype), indent=2) + "\n", "utf-8")
         return Written("transformers", origin.architecture, origin.repository) if origin.architecture else Written()
 

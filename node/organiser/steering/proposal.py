@@ -265,7 +265,7 @@ class Proposal:
             where = f"to outer step {step}, and abandon the {lost}"
             if self.reached is not None and step > self.reached:
                 where = f"to the abandoned outer step {step}, and give up what was trained instead"
-        verb = "change" if self.kind == "set" else self.kind
+        verb: str = "change" if self.kind == "set" else self.kind
         if self.upgrade is not None:
             verb = "upgrade" if self.kind == "set" else f"upgrade and {verb}"
         lines = [f"{verb} {first.name} (run {first.run_id.hex()[:12]}) {where}"]
