@@ -37,7 +37,7 @@ def observer_memory(shape: ModelShape) -> int:
 def least_run(shape: ModelShape, stages: int) -> RunSize:
     """Return a lower bound for the size of a run that has not been planned yet."""
     return RunSize(
-        shape.trained, 0, members=1, codec="int8", chunk=1 << 20, checkpoint_every=1, stages=stages, is_steerable=False
+        shape.trained, 0, members=1, codec="int8", chunk=1 << 20, checkpoint_every=1, stages=stages, may_change=False
     )
 
 

@@ -66,7 +66,7 @@ class Room:
         has_observer = self._options.observer
         if has_observer is None:
             has_observer = self._settings.observer_memory <= available_memory()
-        unchanged = self.server_plan(dataclasses.replace(run, is_steerable=False))
+        unchanged = self.server_plan(dataclasses.replace(run, may_change=False))
         spare_without_changes = needs.spare_disk(unchanged, folder, has_observer=has_observer)
         if spare_without_changes < 0 and not self._options.skip_check:
             raise needs.disk_error(unchanged, folder, has_observer=has_observer)

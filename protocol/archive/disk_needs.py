@@ -55,7 +55,7 @@ class RunSize:
     fragments: int = 1
     stages: int = 1
     has_tickets: bool = False
-    is_steerable: bool = True
+    may_change: bool = True
     """Whether to count the room for later phases. Without it, the estimate is that of a run that nobody changes."""
     exact: int = 0
     """The parameters that are sent as float32 with every codec."""
@@ -136,13 +136,13 @@ def server_disk(run: RunSize, archive_size: int, *, has_observer: bool, files: i
         files: The bytes of the model's files and of copied data, which a manifest does not state.
     """
     checkpoint = run.checkpoint_bytes
-    phases = KEPT_PHASES if run.is_steerable else 1
+    phases = KEPT_PHASES if run.may_change else 1
     log = min(2 * run.checkpoint_every, run.outer_steps) * run.log_bytes
     anchor_proof = min(run.outer_steps * run.commit_bytes, run.stages * MAX_LINEAGE_BYTES)
     # A store has two checkpoints, and the running one writes a third before it removes the oldest.
     stores = phases * (2 * checkpoint + log + anchor_proof) + checkpoint
     # A new base is also written before the oldest is removed.
-    bases = (KEPT_PHASES + 1) * checkpoint if run.is_steerable else 0
+    bases = (KEPT_PHASES + 1) * checkpoint if run.may_change else 0
     logs = 2 * ROTATE_AT + 2 * MAX_LOG + PROOFS + RECORDS
 
     checkpoints = run.outer_steps // run.checkpoint_every + phases

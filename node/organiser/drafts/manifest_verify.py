@@ -36,7 +36,7 @@ def verify(manifest: Manifest, *, trial: bool = False, digest: bool = True) -> T
         ManifestError: The manifest is inconsistent. The message lists every problem.
     """
     tables = Tables.of(manifest.model_dump())
-    problems = []
+    problems: list[str] = []
     check_model(tables.model)
     model = spec_of(tables.model)
     parameters = model.parameters

@@ -293,7 +293,7 @@ def test_the_server_keeps_the_planned_traffic_for_its_page(host, tmp_path):
 
 def test_a_disk_that_holds_the_run_but_not_its_changes_gets_a_warning(host, signed, monkeypatch):
     spare = {False: 10**10, True: -(10**9)}
-    monkeypatch.setattr(room.needs, "spare_disk", lambda server, *_, **__: spare[server.run.is_steerable])
+    monkeypatch.setattr(room.needs, "spare_disk", lambda server, *_, **__: spare[server.run.may_change])
     found = host(*signed)
     assert found.code == 0
     assert "can need 1.0 GB more" in found.err
