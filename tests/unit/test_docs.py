@@ -51,7 +51,7 @@ def test_links_lead_somewhere():
 
 
 def test_the_specification_lists_every_field_that_the_protocol_reads():
-    table = (TREE / "docs/spec/records.md").read_text("utf-8")
+    table = "".join((TREE / "docs/spec" / page).read_text("utf-8") for page in ("records.md", "history.md"))
     keys = [key for key in manifest_fields() if key.split(".")[0] in ("round", "outer", "codec", "state", "access")]
     assert len(keys) > 40
     assert [key for key in keys if f"`{key}`" not in table] == []
