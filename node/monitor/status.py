@@ -212,6 +212,10 @@ def _render_briefly(snapshot: Snapshot, now: float) -> RenderableType:
 
 
 def _count_nodes(chains: Sequence[Snapshot], now: float) -> str:
+    if chains[0].needs_upgrade:  # The record of a waiting node is that of an observer.
+        records = [record for chain in chains for record in chain.records if now - record.issued <= OVERDUE]
+        peers = {record.peer for record in records if record.state not in ("leaving", "serving")}
+        return f"{several(len(peers.difference(chains[0].address.peer_ids)), 'peer')} besides the servers"
     nodes = 0
     training = 0
     for chain in chains:
@@ -336,7 +340,7 @@ def _problems(snapshot: Snapshot, now: float) -> list[str]:
         if peers := [peer for peer, state in snapshot.rests.items() if state == lack]:
             lines.append(f"{lack}: {several(len(peers), 'peer')} ({names[peers[0]]}: {snapshot.reasons[peers[0]]})")
     apart = [names[peer] for peer, reason in snapshot.reasons.items() if is_missing(reason)]
-    if apart and snapshot.below_quorum(now) is False and not snapshot.over:
+    if apart and not snapshot.needs_upgrade and snapshot.below_quorum(now) is False and not snapshot.over:
         lines.append(f"enough nodes are in the run, but {', '.join(apart)} cannot hear enough of them: {APART}")
     if snapshot.quorum is not None and snapshot.below_quorum(now):
         means = BELOW_QUORUM if snapshot.best.height or snapshot.best.outer_step else BEGINS

@@ -194,6 +194,11 @@ class BaseFinder:
         missed = other.head.height - base.head.height
         return base.chain == other.chain and missed > 1 + self._phase.manifest.round.in_flight
 
+    async def is_archive_behind(self, bases: Sequence[Base]) -> bool:
+        """Ask the peers again, and return whether there is an archive, but none that offers all of these states."""
+        await self._agreed()
+        return self.has_archive and not all(self._servers_offering([base]) for base in bases)
+
     async def _agreed(self) -> list[Candidates]:
         """Return, for each chain, the states that an archive or most nodes offer."""
         answers = await asyncio.gather(*map(self._ask, self._phase.chain_ids))

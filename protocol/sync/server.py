@@ -53,8 +53,6 @@ from .messages import (
     Wait,
 )
 
-# Includes the messages and the client functions, which are part of this module's public interface.
-
 
 class Source(Protocol):
     """The data that a :class:`StateServer` serves, usually a ``Store``. Its methods are called in a worker thread."""

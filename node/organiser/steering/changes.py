@@ -30,7 +30,7 @@ from ..drafts.manifest_verify import data_here, setting_problems
 from ..drafts.rehearsing import rehearsal_problem
 from ..drafts.run_settings import RunSettings
 from ..drafts.scaling import default_quorum, seats
-from ..drafts.settings import REHEARSAL, as_tables, read_settings
+from ..drafts.settings import NEW_RUN, REHEARSAL, as_tables, read_settings
 from ..drafts.stage_drafts import stage_problems
 
 _BELONGS = marked(Manifest, BelongsTo)
@@ -121,6 +121,8 @@ def revise(current: Manifest, values: Mapping[str, Any]) -> Manifest:
             "data.rehearsal can change only together with --data; or start a new run with --init-from and --rehearse"
         )
     before = without(before, [_field(REHEARSAL)])
+    if values.get("round.robust") and not current.round.allowance:
+        values.setdefault("round.allowance", NEW_RUN["round.allowance"])
     changed = {key for key, value in values.items() if known.get(key) != value}
     for key in changed:  # Otherwise a derived field would be blamed, or the model downloaded.
         if key.startswith("model.") or key in FIXED:

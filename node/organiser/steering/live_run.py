@@ -59,7 +59,7 @@ from .data_handover import check_sharing, hand_over
 from .epoch_size import epoch_tokens
 from .fine_tuning_phase import KEPT_WARNING, Length, examples_after_text, fine_tune
 from .proposal import Message, NothingLeft, Proposal, Upload, Verdict, Withdrawal
-from .upgrade import Upgrade, check_upgraded, upgrade_for_new_data, upgrade_of
+from .upgrade import Upgrade, check_upgraded, has_same_index, upgrade_for_new_data, upgrade_of
 
 POLL_EVERY = 1.0
 YOUNG = 600
@@ -430,7 +430,11 @@ class Steering:
         # This recognises a source that was signed at the same path on another machine.
         typed = [path for path in values.get("data.path", ()) if path not in NAMED_DATA]
         locations.record(typed, self._owner)
-        return self._with_aliases(await _read_aside(revise, current, values))
+        settings = self._with_aliases(await _read_aside(revise, current, values))
+        phase = self._log.newest
+        if phase.needs_upgrade and has_same_index(phase.manifest, settings):  # --data has named a copy.
+            self._upgrades[phase.id] = Upgrade(self._upgrades[phase.id].settings, has_same_samples=True)
+        return settings
 
     def _with_aliases(self, settings: Manifest) -> Manifest:
         earlier = (phase.manifest for phase in self._log.newest.line)
@@ -640,6 +644,9 @@ class Steering:
         nodes = nodes_in([r for r in records if now - r.issued <= OVERDUE] for records in await self._present(phase))
         if not isinstance(proposal, Withdrawal):
             await self._renew_bases(proposal, say)
+        if phase.needs_upgrade and phase.state == "running" and proposal.kind in ("set", "extend"):
+            await self._await_archive(proposal.bases)
+            now = self._transport.wall()
         fields = proposal.to_json()
         self._log.add(seal(proposal.transition(now), self._owner))
         if self._log.newest.state != proposal.status:
@@ -691,6 +698,17 @@ class Steering:
         for warning in current:
             if warning not in shown:
                 say(f"since the preview: {warning}")
+
+    async def _await_archive(self, bases: Sequence[Base]) -> None:
+        """Wait until an archive has the states. Nodes that are not updated exit at an upgrade, and serve no more."""
+        deadline = self._transport.now() + self.timeout
+        while await self._finder.is_archive_behind(bases):
+            if self._transport.now() >= deadline:
+                raise NetworkError(
+                    f"the archive has not reached outer step {bases[0].head.outer_step} yet, so nothing was signed; "
+                    "try again once it has caught up with the nodes"
+                )
+            await asyncio.sleep(POLL_EVERY)
 
     async def _tell(self, message: Message, say: Say) -> dict[str, Any]:
         time = max([int(self._transport.wall()), *(told.time + 1 for told in self._log.announcements)])

@@ -76,6 +76,14 @@ def has_todays_samples(manifest: Manifest) -> bool:
     return history.has_todays_samples(manifest)
 
 
+def has_same_index(outdated: Manifest, settings: Manifest) -> bool:
+    """Return whether data that was pinned today gives the samples that an outdated phase has trained on."""
+    from atoll.protocol.rules import history
+
+    is_same_index = settings.data.get("files") == outdated.data.get("files")
+    return is_same_index and history.has_todays_order(outdated.data, outdated.model)
+
+
 def check_upgraded(phase: Phase, options: str = "") -> None:
     """Raise :class:`VersionError` if a phase is outdated. ``options`` are added to the command that it names."""
     if phase.needs_upgrade:

@@ -13,7 +13,7 @@ from atoll.node.organiser.steering.bans import propose_ban
 from atoll.node.organiser.steering.changes import Change
 from atoll.node.organiser.steering.permission import propose_permission, tune_as_server
 from atoll.node.organiser.steering.proposal import NothingLeft, Verdict
-from atoll.protocol.base.errors import VersionError
+from atoll.protocol.base.errors import NetworkError, VersionError
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.rules.versions import PROTOCOL, RETIRED
 from atoll.protocol.wire.cursor import leased_at
@@ -204,6 +204,26 @@ def test_a_server_waits_for_nodes_that_are_ahead_of_its_archive(update_atoll, tm
         assert step >= reached
         assert any(line.startswith(f"Upgraded the run at outer step {step}.") for line in lines)
         await terminal.reach(reached + 2)
+
+    hosted(outdated(12), scenario, tmp_path)
+
+
+def test_nothing_is_signed_until_the_archive_has_the_state_of_the_nodes(update_atoll, tmp_path):
+    async def scenario(terminal):
+        run = terminal.run
+        await terminal.reach(3)
+        await run.stop_archive()
+        await run.train(5)
+        await update_atoll(run, NODES)
+        cut = run.network.cut([run.hosts["archive"]], [run.hosts[name] for name in NODES])
+        run.restart("archive")
+        await asyncio.sleep(20)
+        with pytest.raises(NetworkError, match="the archive has not reached"):
+            await terminal.do("upgrade")
+        assert run.log.newest.needs_upgrade
+        cut.heal()
+        await asyncio.sleep(60)
+        assert (await terminal.do("upgrade"))["outer_step"] >= 8
 
     hosted(outdated(12), scenario, tmp_path)
 

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 import atoll
 from atoll.monitoring.phase_rows import differences, phase_row, settings_of
+from atoll.node.organiser.drafts.manifest_defaults import complete
 from atoll.node.organiser.drafts.manifest_draft import new_manifest
 from atoll.node.organiser.steering import live_run
 from atoll.node.organiser.steering.changes import Change, revise, with_same_budget
@@ -19,6 +20,7 @@ from atoll.protocol.archive.restore_points import describe_ranges
 from atoll.protocol.base.errors import AtollError, UsageError
 from atoll.protocol.phases.base_choice import agreed
 from atoll.protocol.phases.log import PhaseLog
+from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.messages import Head
@@ -154,6 +156,26 @@ def test_an_outdated_run_is_extended_on_new_data_without_its_old_files(tmp_path,
     proposal = asyncio.run(steering.extend(Change.read(data=[folder(tmp_path / "new", "verse")]), rounds=5))
     assert (proposal.has_new_data, proposal.settings.is_outdated) == (True, False)
     assert proposal.transition(0).bases[0].cursor == 0
+
+
+@pytest.mark.parametrize(("sampling", "cursor"), [(3, 510), (2, 0)])
+def test_a_moved_copy_of_the_data_keeps_the_cursor_of_an_outdated_run(tmp_path, monkeypatch, sampling, cursor):
+    old = tmp_path / "old"
+    old.mkdir()
+    (old / "rows.jsonl").write_text("".join(f'{{"text": "row {number} of the reef"}}\n' for number in range(2000)))
+    first = Manifest.from_dict(complete({"name": "reef", "data": {"source": "files", "path": str(old)}}, digest=False))
+    steering = outdated_steering(first, tmp_path, monkeypatch, examples=True, reader=4, sampling=sampling)
+    moved = shutil.move(old, tmp_path / "moved")
+    proposal = asyncio.run(steering.extend(Change.read(data=[str(moved)]), rounds=5))
+    assert not proposal.has_new_data
+    assert proposal.transition(0).bases[0].cursor == cursor
+    assert proposal.to_json()["same_samples"] == bool(cursor)
+
+
+def test_robust_merging_brings_its_allowance(made):
+    plain = made().replace(round={"robust": False, "allowance": 0})
+    assert revise(plain, {"round.robust": True}).round.allowance == 1
+    assert revise(plain, {"round.robust": True, "round.allowance": 3}).round.allowance == 3
 
 
 def test_one_peer_can_neither_invent_the_newest_state_nor_hold_it_back():
