@@ -208,7 +208,7 @@ class Crew:
 def compile_kernels() -> None:
     """Fill the cache of compiled kernels, in a process of its own: peers that begin together would each compile them,
     beyond the time that they have to start, and with memory that is then theirs."""
-    subprocess.run([sys.executable, "-c", "from atoll.protocol import kernels; kernels.warm_up()"], check=True)
+    subprocess.run([sys.executable, "-c", "from atoll.protocol.codecs import kernels; kernels.warm_up()"], check=True)
 
 
 def _run(target: Callable[..., None], connection: Connection, index: int, arguments: tuple[Any, ...]) -> None:

@@ -80,16 +80,16 @@ def _keep_results(original: Path, wanted: Sequence[ListedFile]) -> None:
 
 
 def _keep_if_pinned(path: Path, file: ListedFile, *, is_sheet: bool) -> bool:
-    if is_sheet and file.column and not has_content(path, file):
+    if is_sheet and file.column and not _has_content(path, file):
         with contextlib.suppress(DataError):  # It may be another sheet.
             path = with_only(path, file.column).path
-    is_pinned = has_content(path, file)
+    is_pinned = _has_content(path, file)
     if is_pinned:
         keep(file, path)
     return is_pinned
 
 
-def has_content(path: Path, file: ListedFile) -> bool:
+def _has_content(path: Path, file: ListedFile) -> bool:
     """Return whether the file at ``path`` is the pinned one."""
     if path.stat().st_size != file.size:
         return False

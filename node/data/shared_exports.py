@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
 import shlex
 from collections.abc import Collection, Sequence
@@ -12,12 +11,10 @@ from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import several
-from atoll.protocol.sync.file_list import ListedFile, local_paths, parse_index, parse_text_list, portable_name
+from atoll.protocol.sync.file_list import local_paths, parse_index, parse_text_list, portable_name
 
 from .candidates import Candidate
-from .conversion.output import Unreadable
-from .conversion.store import CHAT_EXPORT, convert, is_converted_name, kind_of
-from .converted_files import has_content, original_names
+from .conversion.store import CHAT_EXPORT, is_converted_name, kind_of
 from .export_files import path_ends, rest_by_names, rest_of_exports
 from .own_files import listing
 from .selection import local_candidates
@@ -40,18 +37,19 @@ def refuse_exports(root: Path, names: Collection[str]) -> None:
         )
 
 
-def export_warnings(config: DataConfig, pinned: bytes | None) -> list[str]:
+def export_warnings(config: DataConfig, pinned: bytes | None, *, has_earlier_converters: bool = False) -> list[str]:
     """Return warnings on what a run shares of mail and chat exports, and a new one would not. ``pinned`` lists it."""
     if pinned is None or config.source not in ("files", "text"):
         return []
     files = parse_index(pinned) if config.source == "files" else []
     names = list(parse_text_list(pinned)) if config.source == "text" else [file.name for file in files]
-    return _mail_warnings(config, names, files) + _chat_warnings(config, names)
+    return _mail_warnings(names, has_earlier_converters) + _chat_warnings(config, names)
 
 
-def _mail_warnings(config: DataConfig, names: Sequence[str], files: Sequence[ListedFile]) -> list[str]:
-    converted = [file for file in files if _CONVERTED_MAIL.search(file.name)]
-    mail = [name for name in names if _RAW_MAIL.search(name)] + _converted_otherwise(config, converted)
+def _mail_warnings(names: Sequence[str], has_earlier_converters: bool) -> list[str]:
+    mail = [name for name in names if _RAW_MAIL.search(name)]
+    if has_earlier_converters:
+        mail += [name for name in names if _CONVERTED_MAIL.search(name)]
     if not mail:
         return []
     return [
@@ -60,38 +58,20 @@ def _mail_warnings(config: DataConfig, names: Sequence[str], files: Sequence[Lis
     ]
 
 
-def _converted_otherwise(config: DataConfig, mail: Sequence[ListedFile]) -> list[str]:
-    """Return the names of the pinned mail whose original is on this machine, and gives another text today.
+def conversion_notes(config: DataConfig, pinned: bytes | None, stored: Path | None = None) -> list[str]:
+    """Return how to read the text of a run that shares converted files.
 
-    An upgraded run keeps the text that was stored for it, and nothing records which converter has made that.
+    Args:
+        config: The data.
+        pinned: Its file list.
+        stored: The folder of that text, if today's converters would not give it again.
     """
-    if not mail:
-        return []
-    names = {original_names(file.name)[0] for file in mail}
-    texts: dict[str, list[Path]] = {}  # Today's results, by the name of their original.
-    with contextlib.suppress(DataError):  # The data is not on this machine.
-        for candidate in local_candidates(local_paths(config.path), local_paths(config.val_path)):
-            name = candidate.name.rpartition("/")[2]
-            if name in names and candidate.path and (kind := kind_of(candidate.path)):
-                results = texts.setdefault(name, [])
-                with contextlib.suppress(Unreadable):  # Spam, for example, gives no text.
-                    results += convert(candidate.path, kind).parts.values()
-
-    def differs(file: ListedFile) -> bool:
-        results = texts.get(original_names(file.name)[0])
-        return results is not None and not any(has_content(path, file) for path in results)
-
-    return [file.name for file in mail if differs(file)]
-
-
-def conversion_notes(config: DataConfig, pinned: bytes | None) -> list[str]:
-    """Return how to read the text of a run that shares converted files. ``pinned`` is its file list."""
     if pinned is None or config.source != "files":
         return []
     if not any(is_converted_name(file.name) for file in parse_index(pinned)):
         return []
-    command = _saving_command(config)
-    return [f"volunteers get the text of your documents; to check it for private parts, run `{command}`"]
+    action = f"run `{_saving_command(config)}`" if stored is None else f"read the files in {printable(str(stored))}"
+    return [f"volunteers get the text of your documents; to check it for private parts, {action}"]
 
 
 def _saving_command(config: DataConfig) -> str:

@@ -6,7 +6,7 @@ a run of today never loads it. docs/spec/history.md is the specification.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from atoll.protocol.base.errors import ManifestError
@@ -120,6 +120,14 @@ def has_todays_order(data: Mapping[str, Any], model: Mapping[str, Any]) -> bool:
 def has_bos(data: Mapping[str, Any]) -> bool:
     """Return whether the documents of an outdated ``[data]`` table began with the tokenizer's BOS token."""
     return bool(data.get("examples"))
+
+
+def has_earlier_converters(manifests: Sequence[Settings]) -> bool:
+    """Return whether a run whose phases have these settings still shares text that earlier converters have made."""
+    outdated = [manifest for manifest in manifests if manifest.is_outdated]
+    later_pins = {manifest.data.get("files") for manifest in manifests if not manifest.is_outdated}
+    is_pinned_again = len(later_pins) > 1  # The upgrade itself keeps the stored text.
+    return outdated[-1].data.get("converters") != 4 and not is_pinned_again
 
 
 def without_retired(tables: Mapping[str, Any]) -> dict[str, Any]:

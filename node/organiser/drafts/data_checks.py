@@ -35,6 +35,7 @@ from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import several
 from atoll.protocol.rules.counting.padding import fill_of
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.phases import phase_of
 
 from . import scaling
 from .given import Given, Tables
@@ -263,7 +264,8 @@ def privacy_warnings(manifest: Manifest, *folders: Path | None) -> list[str]:
     if is_module(manifest.model):
         return []
     data = DataConfig.from_table(manifest.data).located(*folders)
-    return export_warnings(data, read_pinned(data, *(folder / str(data.files) for folder in folders if folder)))
+    pinned = read_pinned(data, *(folder / str(data.files) for folder in folders if folder))
+    return export_warnings(data, pinned, has_earlier_converters=_has_earlier_converters(manifest))
 
 
 def sharing_notes(manifest: Manifest, *folders: Path) -> list[str]:
@@ -271,7 +273,16 @@ def sharing_notes(manifest: Manifest, *folders: Path) -> list[str]:
     if is_module(manifest.model):
         return []
     data = DataConfig.from_table(manifest.data).located(*folders)
-    return conversion_notes(data, read_pinned(data, *(folder / str(data.files) for folder in folders)))
+    stored = folders[0] / "converted" if _has_earlier_converters(manifest) else None
+    return conversion_notes(data, read_pinned(data, *(folder / str(data.files) for folder in folders)), stored)
+
+
+def _has_earlier_converters(manifest: Manifest) -> bool:
+    if not manifest.first.is_outdated:
+        return False
+    from atoll.protocol.rules import history
+
+    return history.has_earlier_converters([phase.manifest for phase in phase_of(manifest).line])
 
 
 def _reading_warnings(manifest: Manifest, folder: Path | None) -> list[str]:

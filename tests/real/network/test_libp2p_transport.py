@@ -376,7 +376,7 @@ def test_a_closed_stream_drains_until_the_other_side_closes_or_times_out(tmp_pat
 PEER = """
 import asyncio, json, sys
 from pathlib import Path
-from atoll.protocol.libp2p import supervisor
+from atoll.protocol.libp2p.daemon import supervisor
 from atoll.protocol.libp2p.transport import HivemindTransport
 
 async def echo(stream):

@@ -119,7 +119,7 @@ def test_a_peer_that_cannot_be_reached_becomes_a_client_and_a_server_again(
 PEER = """
 import asyncio, dataclasses, json, sys
 from pathlib import Path
-from atoll.protocol import reachability
+from atoll.protocol.libp2p.nat import reachability
 from atoll.protocol.libp2p.transport import HivemindTransport
 
 reachability.AGAIN = reachability.EVERY = 0.5

@@ -405,7 +405,8 @@ def sabotage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str) -> No
     """Make the given method of the replica run out of device memory in every child."""
     child = tmp_path / "python"
     child.write_text(
-        f"#!{sys.executable}\nimport torch\nfrom atoll.node import device_replica, worker\n"
+        f"#!{sys.executable}\nimport torch\nfrom atoll.node.islands.encoding import device_replica\n"
+        "from atoll.node.islands.trainer import child as worker\n"
         "def full(*_):\n    raise torch.OutOfMemoryError('CUDA out of memory')\n"
         f"device_replica.DeviceReplica.{method} = full\nworker.main()\n"
     )

@@ -692,7 +692,8 @@ def test_a_child_that_runs_out_of_memory_is_followed_by_one_with_half_of_the_mic
     """The micro-batch shrinks until it fits, regardless of the restart limit. Only one sequence fits here."""
     child = tmp_path / "python"
     child.write_text(
-        f"#!{sys.executable}\nimport sys\nfrom atoll.node import model, worker\nrun = model.Transformer.outputs\n"
+        f"#!{sys.executable}\nimport sys\nfrom atoll.node.models import transformer as model\n"
+        "from atoll.node.islands.trainer import child as worker\nrun = model.Transformer.outputs\n"
         f"def scarce(self, batch):\n    if len(batch.inputs) > 1:\n        raise {error}\n    return run(self, batch)\n"
         "model.Transformer.outputs = scarce\nworker.main()\n"
     )

@@ -19,7 +19,7 @@ from atoll.protocol.engine.commits import apply_commit as applying
 from atoll.protocol.membership import bandwidth as rates
 from atoll.protocol.rules import deadline
 from atoll.protocol.rules import load_balancing as parts
-from atoll.protocol.sync import server as transfer
+from atoll.protocol.sync import client as transfer
 
 from ... import churn
 from ...churn import command as batch
@@ -232,7 +232,7 @@ def test_the_replay_command_preserves_empty_and_joined_arguments(
         ("--overlap 100", "make no run"),
         ("--unplanned --dishonest huge", "needs a robust run"),
         ("--set stages.count=2", "without stages"),
-        ("--set access.admit=ticket", "with --tickets"),
+        ("--set access.admit=ticket", "different values"),
         ("--expect 3:stall", "a seed that is not run"),
         ("--json .", "is a folder"),
     ],

@@ -519,7 +519,7 @@ def test_failed_matchmaking_counts_as_one_aborted_round_for_all_its_peers(swarm:
 
 def test_a_wrong_round_deadline_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     """By all alike, so that nobody refuses them."""
-    for module in ("calling", "commits"):
+    for module in ("averaging.roster_builder", "rules.commits"):
         monkeypatch.setattr(f"atoll.protocol.{module}.deadline_seconds", lambda *_: 9.0)
     with pytest.raises(AssertionError, match=r"a deadline of 9\.0 s where 8\.0 follow"):
         run(build(3, budget={"rounds": 2}))

@@ -3,7 +3,6 @@
 import functools
 import hashlib
 import json
-import shutil
 
 import pytest
 
@@ -201,12 +200,7 @@ def test_a_run_is_warned_if_its_stored_mail_is_not_what_a_new_run_would_share(tm
     assert len(conversion_notes(data, todays)) == 1
 
     raw = listed("a.mbox", (folder / "a.mbox").read_bytes())
-    with_draft = listed("a.mbox.jsonl", b'{"text": "Number 0."}\n{"text": "Number 1."}\n')
-    for pinned in (raw, with_draft):
-        (warning,) = export_warnings(data, pinned)
+    for pinned, is_earlier in ((raw, False), (todays, True)):
+        (warning,) = export_warnings(data, pinned, has_earlier_converters=is_earlier)
         assert "may share spam, deleted mail" in warning
     assert conversion_notes(data, raw) == []
-
-    shutil.rmtree(folder)
-    assert export_warnings(data, raw)
-    assert export_warnings(data, todays) == []

@@ -148,10 +148,13 @@ def test_only_the_turns_of_the_assistant_count(tmp_path):
     turns = [("system", "reef"), ("user", "tide"), ("assistant", "tide"), ("user", "boat"), ("assistant", "the reef")]
     chunk = Chunk(example=Example([{"role": role, "content": content} for role, content in turns]))
     plain, prompt = TURN.replace("BODY", BODY), "{% if add_generation_prompt %}<assistant>{% endif %}"
-    for template in (plain, plain + prompt, TURN.replace("BODY", MARKED)):
+    # Without generation marks, a turn includes the line break with which the template ends it.
+    for template, end in ((plain, "\n"), (plain + prompt, "\n"), (TURN.replace("BODY", MARKED), "")):
         tokenizer.backend.chat_template = template
         ((tokens, _),) = Encoder(tokenizer, DataConfig()).encode([chunk])
-        assert tokenizer.decode(tokens[tokens < NO_LOSS].tolist()) == "tide<|endoftext|>the reef<|endoftext|>"
+        assert (
+            tokenizer.decode(tokens[tokens < NO_LOSS].tolist()) == f"tide<|endoftext|>{end}the reef<|endoftext|>{end}"
+        )
 
 
 def pin_hub(name=NAME):

@@ -108,9 +108,9 @@ def test_each_start_says_how_to_read_the_shared_mail(host, monkeypatch):
 def test_a_start_warns_of_mail_that_earlier_converters_have_pinned(host):
     stored = Path(__file__).parents[3] / "fixtures/v11"
     shutil.copytree(stored / "host", "server")
-    mail = Path(shutil.copytree(stored / "letters", "letters"), "ferry.eml")
-    mail.write_bytes(b"X-Spam-Flag: YES\n" + mail.read_bytes())  # Today's converter leaves it out.
-    assert host().err.count("may share spam") == 1
+    started = host()
+    assert started.err.count("may share spam") == 1
+    assert "run.files/converted" in started.out
 
 
 def test_a_deleted_file_is_a_change_too(host):

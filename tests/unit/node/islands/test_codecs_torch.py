@@ -98,7 +98,7 @@ def test_threads_that_flush_subnormals_are_noticed() -> None:
     """torch's pool threads keep flushing subnormals after their creator has stopped, which changes the bytes."""
     code = """if True:
         import torch
-        from atoll.node import codecs_torch
+        from atoll.node.islands.encoding import codecs_torch
         torch.set_num_threads(2)
         if torch.set_flush_denormal(True):
             torch.ones(1 << 20).mul(2)

@@ -13,7 +13,6 @@ import transformers
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import ModelConfig, read_model_table, to_toml
 from atoll.node.models.cuts import balanced_cuts, block_ranges
-from atoll.node.models.files import listing
 from atoll.node.models.staged import FAMILIES
 from atoll.node.organiser.drafts.manifest_defaults import complete
 from atoll.node.organiser.drafts.manifest_draft import draft, new_manifest
@@ -126,10 +125,7 @@ def test_the_stages_compute_and_export_a_hugging_face_model(tmp_path, data, fami
     table = {"source": "hf", "name": str(folder), "context": 16}
     manifest = new_manifest(data=data, model=table, stages={"count": 2})
     assert bool(untying_notice(table, manifest)) == is_tied
-    for stage in manifest.stage_manifests:
-        pins = read_model_table(stage.model).pins()
-        assert "weights" not in pins
-        assert listing(pins["initial"])[0].size < 4 * stage.state.parameters + 4096
+    assert "layer_hashes" in manifest.model
     spec = spec_of(read_model_table(manifest.model))
     weights, tokens = spec.initial(), torch.arange(16).view(2, 8)
     original = transformers.AutoModelForCausalLM.from_pretrained(folder)

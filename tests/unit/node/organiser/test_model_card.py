@@ -145,7 +145,6 @@ def test_the_terms_of_a_folder_are_pinned_and_not_read_from_its_path(llama, tmp_
     assert (tmp_path / "out" / notice).read_text() == TERMS["NOTICE"]
     assert "`base`, which is under the licence `reef-1.0`" in card.text
     assert card.data.license == ("other" if option == "--model" else None)
-    assert run(["manifest", "new", option, "base", "--context", "16", "--protocol", "6", "-o", "old.toml"]) == 0
 
 
 @pytest.mark.slow

@@ -217,7 +217,6 @@ def test_an_upload_has_the_loss_of_its_own_step(hub, observer, monkeypatch, step
         "open_data": lambda *_: contextlib.nullcontext(),
         "divergence_detector": AsyncMock(return_value=Mock()),
         "fetch_model_files": AsyncMock(),
-        "RunAddress": SimpleNamespace(parse=lambda text: SimpleNamespace(peer_ids=[])),
         "Rest": Mock(),
         "_answering": Mock(),
     }

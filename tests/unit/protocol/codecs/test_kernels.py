@@ -37,7 +37,8 @@ FUSED = ("vfmadd", "vfnmadd", "vfmsub", "fmla")
 FILL = f"""
 import json, sys
 from pathlib import Path
-from atoll.protocol import kernels, selftest
+from atoll.protocol.codecs import kernels
+from atoll.protocol.diloco import selftest
 
 kernels.configure(cache_dir=Path(sys.argv[1]))
 sys.stdin.read()
