@@ -122,10 +122,10 @@ def has_bos(data: Mapping[str, Any]) -> bool:
     return bool(data.get("examples"))
 
 
-def has_earlier_converters(manifests: Sequence[Settings]) -> bool:
+def has_earlier_converters(manifests: Sequence[_Settings]) -> bool:
     """Return whether a run whose phases have these settings still shares text that earlier converters have made."""
-    outdated = [manifest for manifest in manifests if manifest.is_outdated]
-    later_pins = {manifest.data.get("files") for manifest in manifests if not manifest.is_outdated}
+    outdated = [manifest for manifest in manifests if manifest.protocol < PROTOCOL]
+    later_pins = {manifest.data.get("files") for manifest in manifests if manifest.protocol == PROTOCOL}
     is_pinned_again = len(later_pins) > 1  # The upgrade itself keeps the stored text.
     return outdated[-1].data.get("converters") != 4 and not is_pinned_again
 

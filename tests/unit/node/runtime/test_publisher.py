@@ -206,7 +206,7 @@ def test_an_upload_has_the_loss_of_its_own_step(hub, observer, monkeypatch, step
 
     async def live(session, participant):
         if is_stopped:
-            await participant.on_idle(SimpleNamespace(state="stopped", outer_step=step))
+            await participant.on_idle(SimpleNamespace(state="stopped", outer_step=step, needs_upgrade=False))
         else:
             await observing.score_phase(session, options, evaluator, [job])
 
