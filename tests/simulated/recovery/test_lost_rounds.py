@@ -94,7 +94,7 @@ def test_a_peer_without_samples_gets_some_before_a_long_round():
         swarm.restart("p3")
         await until(lambda: swarm.best.height >= heights[0] + 5)
 
-    seals = [seal for seal in play(swarm, main())[heights[0] + 1 :] if entry(seal, "p3")]
+    seals = [seal for seal in play(swarm, main())[heights[0] :] if entry(seal, "p3")]
     assert seals[0].leases
     assert entry(seals[2], "p3").weight > 0
 

@@ -85,7 +85,7 @@ def test_a_member_that_has_missed_the_abort_of_its_round_soon_leaves_it(monkeypa
         await until(lambda: sum(map(bool, rounds().values())) == 1)
         monkeypatch.setattr(Round, "_say_aborted", say_void)
         began = swarm.network.loop.time()
-        await until(lambda: rounds()[last] is None or rounds()[last].seal != seal)
+        await until(lambda: rounds()[last] is None or rounds()[last].roster != seal)
         assert swarm.network.loop.time() - began < 1.5 * SILENCE
 
     play(swarm, main())

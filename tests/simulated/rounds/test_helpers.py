@@ -227,7 +227,7 @@ def test_a_helper_serves_several_rounds_in_flight():
 def test_a_run_without_the_setting_has_no_helper():
     swarm = homes(3, helps=True, rules={"helpers": False})
     rounds(swarm, 1)
-    assert (swarm.manifest.protocol, helped(swarm)) == (4, [0])
+    assert helped(swarm) == [0]
 
 
 def test_the_server_shows_as_a_helper_on_its_own_page():

@@ -65,8 +65,11 @@ def test_token_triggered_rounds_hold_the_requested_number_of_tokens(fragments: i
     assert len(rounds) == 8 * fragments + fragments - 1
     # All four make 42.5 steps a second, and a report may be 0.8 s old.
     late = 42.5 * STEP_TOKENS * 1.5
-    for _, tokens, steps in rounds[2 * fragments : 8 * fragments]:
-        assert every <= tokens * fragments <= every + late * fragments, tokens
+    regular = rounds[: 8 * fragments]
+    assert sum(tokens for _, tokens, _ in regular) * fragments / len(regular) == pytest.approx(every, rel=0.1)
+    for _, tokens, steps in regular[2 * fragments :]:
+        # A round is shorter if earlier ones had too many tokens.
+        assert 0.6 * every <= tokens * fragments <= every + late * fragments, tokens
         assert len(steps) == 4
         assert max(steps) > 4 * min(steps) > 0
 
