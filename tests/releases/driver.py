@@ -14,6 +14,8 @@ from collections import defaultdict
 from pathlib import Path
 from unittest import mock
 
+from atoll.protocol.wire.private_link import split_link, view_token
+
 from ..real.harness import LOOPBACK, START, Process, until
 from .released import FIXTURES
 
@@ -157,6 +159,9 @@ class Driver:
         """Keep the answers of a peer's web API, once ``is_ready`` holds for ``/api/run``."""
         base = page_of(peer)
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        if (link := peer.state / "link").exists():  # The page of a run with tickets is private.
+            secret = split_link(link.read_text().strip())[1]
+            opener.addheaders = [("Authorization", f"Bearer {view_token(secret)}")]
 
         def get(route):
             try:
