@@ -114,12 +114,12 @@ LARGE_CLAIM_ROUNDS = 165
 """A claim of eight times the rows takes longer to judge."""
 STEP_TOKENS = 512
 INNER_STEPS = 5
-ONE_LAYER = {"width": 112, "heads": 4, "kv_heads": 4, "ffn": 288}
-FOUR_LAYERS = {"width": 64, "heads": 2, "kv_heads": 2, "ffn": 192, "layers": 4}
+ONE_LAYER = {"architecture": "qwen3", "width": 112, "heads": 4, "kv_heads": 4, "ffn": 288}
+FOUR_LAYERS = {"architecture": "qwen3", "width": 64, "heads": 2, "kv_heads": 2, "ffn": 192, "layers": 4}
 MEMBERS = "p0", "p1", "p2", "p3"
 
 
-def toy_on(corpus: str, folder: Path, seed: int, shape: dict[str, int] = ONE_LAYER, rounds: int | None = None) -> Toy:
+def toy_on(corpus: str, folder: Path, seed: int, shape: dict[str, Any] = ONE_LAYER, rounds: int | None = None) -> Toy:
     kinds = CORPORA[corpus]
     context = 64 if "chats" in kinds else 16
     data = [str(folder_of(kind)) for kind in kinds]

@@ -151,7 +151,7 @@ def optimizer(presets: list[str], peers: int) -> Iterator[Row]:
 
 
 def traffic(presets: list[str]) -> Iterator[Row]:
-    """Yield the bytes that a token moves for each unit of a layer's width, and for each logit."""
+    """Yield the bytes that a token moves for each unit of a layer's width, each value of QK-norm, and each logit."""
     from .support.memory_traffic import bytes_per_token
 
     for preset in presets:
@@ -159,7 +159,14 @@ def traffic(presets: list[str]) -> Iterator[Row]:
         one_layer = bytes_per_token(preset, layers=1)
         layer = bytes_per_token(preset, layers=2) - one_layer
         logits = bytes_per_token(preset, layers=1, vocab=2 * shape.vocab) - one_layer
-        yield {"preset": preset, "block": layer / shape.width, "logit": logits / shape.vocab}
+        qk_norm = bytes_per_token(preset, layers=1, architecture="qwen3") - one_layer
+        normalised = ModelShape.from_preset(preset, architecture="qwen3").extra_norms
+        yield {
+            "preset": preset,
+            "block": layer / shape.width,
+            "norm": qk_norm / normalised,
+            "logit": logits / shape.vocab,
+        }
 
 
 def main() -> int:
@@ -175,7 +182,12 @@ def main() -> int:
         print(table(list(optimizer(options.presets, peers=256)), columns))
         return 0
     if options.check == "traffic":
-        columns = [("preset", "preset", "s"), ("block", "a layer, per width", ".0f"), ("logit", "a logit", ".0f")]
+        columns = [
+            ("preset", "preset", "s"),
+            ("block", "a layer, per width", ".0f"),
+            ("norm", "a normalised value", ".0f"),
+            ("logit", "a logit", ".0f"),
+        ]
         print(table(list(traffic(options.presets)), columns))
         return 0
     with tempfile.TemporaryDirectory(prefix="atoll-plan-") as name:

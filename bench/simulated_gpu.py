@@ -29,7 +29,7 @@ def models(folder: Path) -> Iterator[tuple[str, Any, str]]:
     from atoll.node.models.config import ModelConfig
 
     for preset in ("150m", "1b"):
-        yield preset, ModelConfig.from_table({"preset": preset}), "muon"
+        yield preset, ModelConfig.from_table({"architecture": "qwen3", "preset": preset}), "muon"
     yield "qwen-0.5b", sized_model(folder, QWEN, CONTEXT), "adamw"
     yield "qwen-0.5b-lora", sized_model(folder, QWEN, CONTEXT, lora_rank=16), "adamw"
 
@@ -70,7 +70,7 @@ def compare_memory(folder: Path) -> Iterator[dict[str, object]]:
             card.measure()
             yield row(name, steps.new_learner(model, inner, **changes), steps.learner_step)
     staged = {
-        "1b": (ModelConfig.from_table({"preset": "1b", "cuts": "5,10,15"}), (0, 1, 3)),
+        "1b": (ModelConfig.from_table({"architecture": "qwen3", "preset": "1b", "cuts": "5,10,15"}), (0, 1, 3)),
         "qwen-0.5b": (steps.sized_model(folder, steps.QWEN, CONTEXT, cuts="4,20"), (0, 1, 2)),
     }
     for name, (model, indices) in staged.items():

@@ -46,7 +46,7 @@ def fused_norms() -> AbstractContextManager[object]:
     return mock.patch.object(RMSNorm, "forward", forward)
 
 
-def bytes_per_token(preset: str, **sizes: int) -> float:
+def bytes_per_token(preset: str, **sizes: Any) -> float:
     """Return the bytes that one more token adds to a forward and backward pass in mixed precision."""
     context = 16
     spec = spec_of(ModelConfig.from_table({"preset": preset, "context": context, **sizes}))

@@ -93,7 +93,7 @@ def export(
 ) -> int:
     """Write a run's weights as a Hugging Face model, with its tokenizer and a model card.
 
-    The built-in model is written as a Llama. A LoRA run is written as a peft adapter unless you pass --merge.
+    The built-in model is written as a Llama or a Qwen3, and a LoRA run as a peft adapter unless you pass --merge.
 
     Examples:
 

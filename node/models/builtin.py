@@ -1,4 +1,4 @@
-"""The built-in transformer as a :class:`.spec.ModelSpec`. It has the architecture of Llama and is exported as one."""
+"""The built-in transformer as a :class:`.spec.ModelSpec`. It is exported as a Llama or a Qwen3."""
 
 from __future__ import annotations
 
@@ -58,17 +58,19 @@ class BuiltinSpec(ModelSpec):
     def export(self, params: Floats, folder: Path, *, merge: bool = False, dtype: str = "float32") -> float:
         import torch
         from safetensors.torch import save_file
-        from transformers import LlamaConfig
+        from transformers import LlamaConfig, Qwen3Config
 
         config = self.config
-        LlamaConfig(
-            architectures=["LlamaForCausalLM"],
+        config_class = Qwen3Config if config.has_qk_norm else LlamaConfig
+        config_class(
+            architectures=["Qwen3ForCausalLM" if config.has_qk_norm else "LlamaForCausalLM"],
             vocab_size=config.vocab,
             hidden_size=config.width,
             intermediate_size=config.ffn,
             num_hidden_layers=config.layers,
             num_attention_heads=config.heads,
             num_key_value_heads=config.kv_heads,
+            head_dim=config.width // config.heads,
             max_position_embeddings=config.context,
             rms_norm_eps=1e-5,
             rope_parameters={"rope_type": "default", "rope_theta": float(config.rope_theta)},
@@ -77,18 +79,18 @@ class BuiltinSpec(ModelSpec):
             eos_token_id=None,
             dtype=dtype,
         ).save_pretrained(folder)
-        llama = self._as_llama(self.unflatten(params))
-        rounded = {name: torch.from_numpy(values).to(getattr(torch, dtype)) for name, values in llama.items()}
+        renamed = self._renamed(self.unflatten(params))
+        rounded = {name: torch.from_numpy(values).to(getattr(torch, dtype)) for name, values in renamed.items()}
         save_file(rounded, folder / "model.safetensors", {"format": "pt"})
         return 0.0
 
-    def _as_llama(self, own: dict[str, Floats]) -> dict[str, Floats]:
-        """Rename the tensors, and split the ones that stack several of Llama's matrices."""
+    def _renamed(self, own: dict[str, Floats]) -> dict[str, Floats]:
+        """Return the tensors with the names of transformers, and split the ones that stack several matrices."""
         config = self.config
         keys = config.width // config.heads * config.kv_heads
-        llama = {"model.embed_tokens.weight": own["embedding"], "model.norm.weight": own["norm"]}
+        renamed = {"model.embed_tokens.weight": own["embedding"], "model.norm.weight": own["norm"]}
         if not config.tied:
-            llama["lm_head.weight"] = own["head"]
+            renamed["lm_head.weight"] = own["head"]
         for i in range(config.layers):
             query, key, value = np.split(own[f"layers.{i}.qkv"], [config.width, config.width + keys])
             gate, up = np.split(own[f"layers.{i}.gate_up"], 2)
@@ -103,5 +105,8 @@ class BuiltinSpec(ModelSpec):
                 "mlp.up_proj": up,
                 "mlp.down_proj": own[f"layers.{i}.down"],
             }
-            llama |= {f"model.layers.{i}.{name}.weight": tensor for name, tensor in layer.items()}
-        return llama
+            if config.has_qk_norm:
+                layer["self_attn.q_norm"] = own[f"layers.{i}.query_norm"]
+                layer["self_attn.k_norm"] = own[f"layers.{i}.key_norm"]
+            renamed |= {f"model.layers.{i}.{name}.weight": tensor for name, tensor in layer.items()}
+        return renamed

@@ -109,6 +109,9 @@ class ModelConfig(_ModelFiles):
 
     preset: str = DEFAULT_PRESET
     """The preset that provides the sizes which the manifest leaves out."""
+    architecture: Literal["llama", "qwen3"] | None = None
+    """The class of transformers that an export has. ``qwen3`` is the default ``llama`` with QK-norm. A new run gets it
+    with a tokenizer that llama.cpp accepts for that class."""
     vocab: int = Field(ge=256, le=1 << 20)
     """The number of tokens in the vocabulary: 256 for bytes, or at least the size of the tokenizer. A new run rounds
     that up to a multiple of 64."""
@@ -132,6 +135,10 @@ class ModelConfig(_ModelFiles):
     """The seed of the initial weights and of the order of the samples."""
     bottleneck: int | None = Field(default=None, ge=1, le=1 << 15)
     """The number of values per token to which a learned projection narrows the hidden state at each cut."""
+
+    @property
+    def has_qk_norm(self) -> bool:
+        return self.architecture == "qwen3"
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:

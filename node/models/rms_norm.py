@@ -27,7 +27,9 @@ class RMSNorm(nn.Module):
 
     def with_torch(self, x: Tensor) -> Tensor:
         """Compute the norm with torch's own function, which ``torch.compile`` and ``torch.vmap`` can transform."""
-        return F.rms_norm(x, self.gain.shape, self.gain.to(x.dtype), EPSILON)
+        # The kernel sums in float32 anyway. Autocast would widen a 16-bit input, and keep that for the backward pass.
+        with torch.autocast("cuda", enabled=False):
+            return F.rms_norm(x, self.gain.shape, self.gain.to(x.dtype), EPSILON)
 
 
 class _CpuRMSNorm(torch.autograd.Function):

@@ -250,7 +250,7 @@ class StagedSpec(ModelSpec):
             raise ConfigError(f"these weights are only stage {self.config.stage} of the model; give the run's address")
         if self.bottleneck:
             raise ConfigError(
-                "a model with a bottleneck between its stages is not a Llama, so transformers cannot load it; use its "
+                "a model with a bottleneck between its stages has no class in transformers; use its "
                 "checkpoint, which is a safetensors file that `atoll generate` and `--init-from` read"
             )
         if isinstance(self.base, BuiltinSpec):

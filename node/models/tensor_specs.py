@@ -44,6 +44,8 @@ def tensor_specs(config: ModelConfig) -> list[TensorSpec]:
             TensorSpec(f"layers.{i}.gate_up", (2 * config.ffn, width), "normal", width**-0.5),
             TensorSpec(f"layers.{i}.down", (width, config.ffn), "normal", config.ffn**-0.5 * into_residual),
         ]
+        if config.has_qk_norm:
+            specs += [TensorSpec(f"layers.{i}.{name}", (dim,), "ones") for name in ("query_norm", "key_norm")]
     specs.append(TensorSpec("norm", (width,), "ones"))
     if not config.tied:
         specs.append(TensorSpec("head", (config.vocab, width), "normal", 0.5 * width**-0.5))

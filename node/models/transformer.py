@@ -4,6 +4,9 @@ It has pre-norm blocks with RMSNorm (arXiv:1910.07467), rotary position embeddin
 attention (arXiv:2305.13245) and SwiGLU (arXiv:2002.05202), and no biases. Query, key and value share one matrix, as do
 gate and up, because call overhead dominates for a small model on a CPU.
 
+That is the architecture ``llama``. ``qwen3`` adds QK-norm (arXiv:2010.04245), which keeps the attention logits from
+growing with the weights in a long run.
+
 All parameters are views into one flat float32 vector, in the order of :func:`.tensor_specs.tensor_specs`. Peers average
 that vector, and freezing an island on a CPU copies nothing.
 """
@@ -21,17 +24,31 @@ from .rms_norm import RMSNorm
 from .tensor_specs import matrices, tensor_specs
 
 
-class Attention(nn.Module):
-    def __init__(self, config: ModelConfig, qkv: nn.Parameter, out: nn.Parameter) -> None:
+class QKNorm(nn.Module):
+    """Normalises each head of the queries and the keys, which follow each other in [batch, heads, time, dim]."""
+
+    def __init__(self, config: ModelConfig, p: dict[str, nn.Parameter]) -> None:
         super().__init__()
         self.heads, self.kv_heads = config.heads, config.kv_heads
-        self.qkv, self.out = qkv, out
+        self.query_norm, self.key_norm = RMSNorm(p["query_norm"]), RMSNorm(p["key_norm"])
+
+    def forward(self, qk: Tensor) -> Tensor:
+        q, k = qk.split([self.heads, self.kv_heads], dim=1)
+        return torch.cat([self.query_norm(q), self.key_norm(k)], dim=1)
+
+
+class Attention(nn.Module):
+    def __init__(self, config: ModelConfig, p: dict[str, nn.Parameter]) -> None:
+        super().__init__()
+        self.heads, self.kv_heads = config.heads, config.kv_heads
+        self.qkv, self.out = p["qkv"], p["out"]
+        self.qk_norm = QKNorm(config, p) if config.has_qk_norm else nn.Identity()
 
     def forward(self, x: Tensor, turn: Tensor, visible: Tensor | None = None) -> Tensor:
         batch, time, width = x.shape
         qkv = F.linear(x, self.qkv).view(batch, time, self.heads + 2 * self.kv_heads, -1).transpose(1, 2)
         qk, v = qkv.split([self.heads + self.kv_heads, self.kv_heads], dim=1)
-        q, k = rotate(qk, turn).split([self.heads, self.kv_heads], dim=1)
+        q, k = rotate(self.qk_norm(qk), turn).split([self.heads, self.kv_heads], dim=1)
         grouped = self.heads != self.kv_heads
         # CUDA's memory-efficient kernel for masks does not know groups.
         if grouped and (visible is not None or groups_cost_memory(x.device)):
@@ -55,7 +72,7 @@ class Block(nn.Module):
     def __init__(self, config: ModelConfig, p: dict[str, nn.Parameter]) -> None:
         super().__init__()
         self.attention_norm = RMSNorm(p["attention_norm"])
-        self.attention = Attention(config, p["qkv"], p["out"])
+        self.attention = Attention(config, p)
         self.ffn_norm = RMSNorm(p["ffn_norm"])
         self.ffn = SwiGLU(p["gate_up"], p["down"])
 

@@ -185,9 +185,9 @@ class ModelShape:
         tables = sum(tensor.size for tensor in spec.tensors if tensor.name in spec.embeddings)
         if isinstance(config, ModelConfig):
             sizes = config.layers, config.width, config.ffn, config.vocab, config.context
-            return cls(
-                trained, *sizes, tables, attention=2 * config.width * (config.heads + config.kv_heads) // config.heads
-            )
+            queries_and_keys = config.width * (config.heads + config.kv_heads) // config.heads
+            head_norms = queries_and_keys if config.has_qk_norm else 0
+            return cls(trained, *sizes, tables, attention=2 * queries_and_keys, extra_norms=head_norms)
         if isinstance(config, HFModelConfig):
             whole = spec.base if isinstance(spec, StagedSpec) else spec
             assert isinstance(whole, HFSpec)

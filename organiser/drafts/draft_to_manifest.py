@@ -18,7 +18,7 @@ from .features import counting_tokens, with_merge_rule, without_merge_rule
 from .flags import DATA_FLAGS, FLAG_OF, MODEL_FLAGS, PATH_KEYS
 from .manifest_draft import build_manifest, rate_key, reads_bytes
 from .manifest_verify import verify
-from .model_pins import new_model_settings, with_padded_vocabulary
+from .model_pins import new_model_settings, with_tokenizer_settings
 from .settings import REHEARSAL
 from .spellings import as_choice
 from .unused_settings import warn
@@ -32,7 +32,7 @@ def make_manifest(draft: Draft, model: Mapping[str, Any], **options: Any) -> Man
     """Return the manifest for a ``[model]`` table. ``options`` are those of :func:`.build_manifest`."""
     raw = without_merge_rule(draft).without(*_RESOLVED).tables
     raw["data"] = data_table_of(draft, is_bytes=reads_bytes(model))
-    raw["model"] = with_padded_vocabulary(model)
+    raw["model"] = with_tokenizer_settings(model)
     raw["stages"] = draft.model_choice.stages_table() | raw.get("stages", {})
     if draft.lr is not None:
         key = rate_key(model, raw.setdefault("inner", {}))

@@ -12,11 +12,11 @@ import os
 import re
 import tempfile
 from collections.abc import Mapping
-from functools import cache
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from atoll.node.data.tokens.tokenizer import load_tokenizer
+from atoll.node.data.tokens.tokenizer import Tokenizer, load_tokenizer
 from atoll.node.hub.access import REPOSITORY, Snapshot, cache_home, check_space, list_files
 from atoll.node.models import files
 from atoll.node.models.catalog import spec_of
@@ -79,13 +79,17 @@ def _stems_from_builtin(folder: Path) -> bool:
     return "preset" in old or old.get("any_context") is True
 
 
-def with_padded_vocabulary(table: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a ``[model]`` table in which a new built-in model with a tokenizer has aligned rows for its tokens."""
-    is_decided = table.keys() & {"source", "vocab", "init_from", "tokenizer_hash"}
-    if is_decided or "tokenizer" not in table:
+def with_tokenizer_settings(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a ``[model]`` table in which a new built-in model has the rows and the architecture for its tokenizer."""
+    if "tokenizer" not in table or table.keys() & {"source", "init_from", "tokenizer_hash"}:
         return dict(table)
-    tokens = pin_model(table)["vocab"]
-    return {**table, "vocab": VOCABULARY_MULTIPLE * math.ceil(tokens / VOCABULARY_MULTIPLE)}
+    from atoll.organiser.exports.gguf_tokenizer import suits_qwen3
+
+    pinned = pin_model(table)
+    settings: dict[str, Any] = {"vocab": VOCABULARY_MULTIPLE * math.ceil(pinned["vocab"] / VOCABULARY_MULTIPLE)}
+    if suits_qwen3(_tokenizer(spec_of(read_model_table(pinned)).tokenizer_folder())):
+        settings["architecture"] = "qwen3"
+    return settings | dict(table)
 
 
 def pin_model(table: Mapping[str, Any]) -> dict[str, Any]:
@@ -105,7 +109,7 @@ def pin_model(table: Mapping[str, Any]) -> dict[str, Any]:
         _pin_hf_model(table)
     elif "tokenizer" in table and "tokenizer_hash" not in table:
         pin_tokenizer(table)
-        table.setdefault("vocab", max(_tokenizer_size(spec_of(read_model_table(table)).tokenizer_folder()), 256))
+        table.setdefault("vocab", max(_tokenizer(spec_of(read_model_table(table)).tokenizer_folder()).size, 256))
     if "init_from" in table and "initial_hash" not in table:
         _pin_initial(table)
     check_model(read_model_table(table))
@@ -134,7 +138,7 @@ def _check_limits(config: AnyModelConfig) -> None:
             )
     else:
         vocab = int(config.to_table()["vocab"])
-    if (size := _tokenizer_size(spec.tokenizer_folder())) > vocab:
+    if (size := _tokenizer(spec.tokenizer_folder()).size) > vocab:
         remedy = "use the model's own tokenizer, or enlarge the embedding"
         if isinstance(config, HFModelConfig) and config.from_scratch:
             remedy = f"set vocab_size in its config.json to {size} or more"
@@ -151,9 +155,9 @@ def _check_rotary(config: HFModelConfig) -> None:
         raise ManifestError(f"model.any_context needs rotary positions, which {config.name} lacks; leave it out")
 
 
-@cache
-def _tokenizer_size(folder: Path | None) -> int:
-    return load_tokenizer(folder).size
+@lru_cache(maxsize=1)
+def _tokenizer(folder: Path | None) -> Tokenizer:
+    return load_tokenizer(folder)
 
 
 class _Source:

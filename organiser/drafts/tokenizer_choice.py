@@ -87,7 +87,8 @@ def before_data(draft: Draft, *, is_drafted: bool) -> tuple[Draft, Notes]:
         return with_tokenizer(draft)
     if is_drafted:
         return _with_subwords(draft)
-    return draft.with_defaults({"model.vocab": VOCABULARY}), Notes([SUBWORDS_NOTE.format(TOKENIZER)])
+    assumed = {"model.vocab": VOCABULARY, "model.architecture": "qwen3"}
+    return draft.with_defaults(assumed), Notes([SUBWORDS_NOTE.format(TOKENIZER)])
 
 
 def _with_subwords(draft: Draft, data: DataConfig | None = None) -> tuple[Draft, Notes]:

@@ -1,4 +1,4 @@
-"""Completes the tokenizer of an exported Llama, so that llama.cpp converts it and gives a text the same tokens.
+"""Completes the tokenizer of an export, so that llama.cpp converts it and gives a text the same tokens.
 
 The converter reads the files themselves, and so misses what transformers derives from the tokenizer's class.
 """
@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from atoll.node.data.tokens.templates import chat_prompt
-from atoll.node.data.tokens.tokenizer import PretrainedTokenizer
+from atoll.node.data.tokens.tokenizer import PretrainedTokenizer, Tokenizer
 from atoll.node.models.files import read_settings
 from atoll.organiser.drafts.unused_settings import warn
 from atoll.protocol.base.errors import DataError
@@ -27,10 +27,23 @@ from .base_files import (
 
 TOKENIZER_FILE = "tokenizer.json"
 SENTENCEPIECE_FILE = "tokenizer.model"
-_LLAMAS = ("llama", "mistral")
-"""The values of ``model_type`` that the converter reads with any kind of tokenizer. Presets have the first."""
+_COMPLETED = ("llama", "mistral", "qwen3")
+"""The values of ``model_type`` that the converter reads with other tokenizers than their own, as presets have."""
 _SPACE = "▁"
 _BYTES = frozenset(f"<0x{byte:02X}>" for byte in range(256))
+
+
+def suits_qwen3(tokenizer: Tokenizer) -> bool:
+    """Return whether llama.cpp runs a Qwen3 with this tokenizer as well as it runs a Llama.
+
+    For a Qwen3 it reads a byte fallback only from a SentencePiece model, and then always puts a space before a text
+    and after each special token. Bytes and Gemma's tokenizer would get other tokens than in their training.
+    """
+    if not isinstance(tokenizer, PretrainedTokenizer) or not tokenizer.backend.is_fast:
+        return False
+    if not getattr(tokenizer.backend.backend_tokenizer.model, "byte_fallback", False):
+        return True
+    return _adds_space(tokenizer) and _adds_space(tokenizer, tokenizer.spelling(tokenizer.end_of_text))
 
 
 def complete_tokenizer(folder: Path, *, has_new_template: bool) -> None:
@@ -41,7 +54,7 @@ def complete_tokenizer(folder: Path, *, has_new_template: bool) -> None:
         has_new_template: Whether the run has taught the model its chat template, so that no base has settled its use.
     """
     config = read_settings(folder / CONFIG, CONFIG)
-    if config.get("model_type") not in _LLAMAS:
+    if config.get("model_type") not in _COMPLETED:
         return
     tokenizer = PretrainedTokenizer(folder)
     if not tokenizer.backend.is_fast:
@@ -54,7 +67,9 @@ def complete_tokenizer(folder: Path, *, has_new_template: bool) -> None:
         # The general class takes everything from the file, so these settings reach only llama.cpp.
         _write(folder / TOKENIZER_FILE, loaded)
         update_json(folder / TOKENIZER_CONFIG, tokenizer_class="PreTrainedTokenizerFast", **settings)
-    if not (folder / SENTENCEPIECE_FILE).exists():
+    if config["model_type"] == "qwen3" and not suits_qwen3(tokenizer):
+        warn(["do not use this export with llama.cpp or Ollama, which read its tokenizer correctly only for a Llama"])
+    elif not (folder / SENTENCEPIECE_FILE).exists():
         _complete_vocabulary(folder, tokenizer, loaded, config.get("vocab_size", 0))
 
 

@@ -47,7 +47,7 @@ _SEARCHED = [field.name for field in fields(Settings) if field.name not in ("den
 CHECKPOINTS = "state.checkpoint_every"
 _DENSITY = "codec.density"
 _MODEL = ("preset", "model", "context", "lora", "base_dtype")
-_SIZES = {f"model.{name}": name for name in (*PRESETS[DEFAULT_PRESET], "tied")}
+_SIZES = {f"model.{name}": name for name in (*PRESETS[DEFAULT_PRESET], "tied", "architecture")}
 _PREDICTED = {FLAGS[name] for name in (*_SEARCHED, *_MODEL, "from_scratch", "optimizer")} | {
     "round.silence",
     "round.pace",

@@ -27,7 +27,7 @@ from atoll.organiser.drafts.model_pins import (
     add_default_targets,
     new_model_settings,
     pin_model_config,
-    with_padded_vocabulary,
+    with_tokenizer_settings,
 )
 from atoll.organiser.drafts.model_turns import with_markers
 from atoll.organiser.drafts.unused_settings import warn
@@ -134,9 +134,8 @@ def resolved(draft: Draft) -> Draft:
         marked = with_markers(draft, model_table(draft))
         values |= {f"model.{key}": marked[key] for key in ("tokenizer", "added_rows") if key in marked}
     elif "model.preset" in values and "model.tokenizer" in values and not old_model:
-        table = {"tokenizer": values["model.tokenizer"]}
-        sized = with_padded_vocabulary(table)
-        values.setdefault("model.vocab", sized["vocab"])
+        table = with_tokenizer_settings({"tokenizer": values["model.tokenizer"]})
+        values = {f"model.{key}": value for key, value in table.items()} | values
     return replace(draft, values=values, assigned=draft.assigned - {f"model.{key}" for key in _COUNTED})
 
 

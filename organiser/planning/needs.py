@@ -29,6 +29,8 @@ BLOCK_TRAFFIC = 400
 
 Counted for the uncompiled forward and backward pass by ``python -m bench.plan traffic``.
 """
+NORM_TRAFFIC = 20
+"""The same for each value of a further norm, such as QK-norm."""
 LOGIT_TRAFFIC = 48
 """The same for each logit."""
 REACHED = 0.8
@@ -257,7 +259,8 @@ def reachable_mfu(job: Job, gpu: Gpu, stage: ModelShape | None = None) -> float:
     if job.is_mfu_fixed:
         return job.mfu
     stage = stage or job.shape
-    traffic = BLOCK_TRAFFIC * stage.layers * stage.width * computed_tokens(stage) + LOGIT_TRAFFIC * _logits(stage)
+    in_block = BLOCK_TRAFFIC * stage.width + NORM_TRAFFIC * stage.extra_norms
+    traffic = in_block * stage.layers * computed_tokens(stage) + LOGIT_TRAFFIC * _logits(stage)
     waiting = traffic / gpu.bandwidth
     computing = 3 * _forward_operations(job.shape, stage) / (gpu.tflops * 1e12)
     return min(job.mfu, REACHED * computing / (computing + waiting))

@@ -26,7 +26,7 @@ from .card import card
 from .steps import CUDA, QWEN, TEXT, counted, predicted, sized_model
 
 pytestmark = pytest.mark.slow
-LARGE = ModelConfig.from_table({"preset": "1b", "layers": 3})
+LARGE = ModelConfig.from_table({"architecture": "qwen3", "preset": "1b", "layers": 3})
 
 
 def without_tensor_cores(name, **more):

@@ -16,7 +16,9 @@ from .card import card
 from .steps import TEXT
 
 pytestmark = pytest.mark.slow
-MODEL = ModelConfig.from_table({"width": 32, "layers": 4, "heads": 2, "ffn": 64, "context": 16, "cuts": "1,3"})
+MODEL = ModelConfig.from_table(
+    {"architecture": "qwen3", "width": 32, "layers": 4, "heads": 2, "ffn": 64, "context": 16, "cuts": "1,3"}
+)
 CPUS, T4S = ["float32"] * 3, ["float16"] * 3
 UNITS = [0, 1, 2, 3]
 

@@ -33,7 +33,9 @@ from .steps import CUDA, TEXT
 
 pytestmark = pytest.mark.slow
 SIZE = 8
-MODEL = ModelConfig.from_table({"width": 16, "layers": 2, "heads": 2, "kv_heads": 1, "ffn": 32, "context": 512})
+MODEL = ModelConfig.from_table(
+    {"architecture": "qwen3", "width": 16, "layers": 2, "heads": 2, "kv_heads": 1, "ffn": 32, "context": 512}
+)
 COLLECTIVES = (
     "all_gather",
     "all_gather_single",

@@ -49,7 +49,7 @@ def shallow(kind, folder, layers=3, **table):
     """Return a real model's table with few layers, and make the card hold only sizes."""
     card.replace(has_values=False)
     if kind == "built-in":
-        return ModelConfig.from_table({"preset": "1b", "layers": layers} | table)
+        return ModelConfig.from_table({"architecture": "qwen3", "preset": "1b", "layers": layers} | table)
     return sized_model(
         folder, QWEN | {"num_hidden_layers": layers}, 2048, **table, **{"lora_rank": 16} if kind == "lora" else {}
     )

@@ -108,7 +108,8 @@ def test_compiled(kind, tmp_path, monkeypatch, note):
     monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr("atoll.node.training.passes.background.LEAST_SPEEDUP", 0.0)  # A slow result is reported too.
-    place, model, samples = CUDA, ModelConfig.from_table({"preset": "150m"}), np.tile(TEXT, 30)
+    model = ModelConfig.from_table({"architecture": "qwen3", "preset": "150m"})
+    place, samples = CUDA, np.tile(TEXT, 30)
     if not cuda.is_real():
         place, model = CPU, selftest.SMALL
         monkeypatch.setattr(device_model, "SELF_COMPILING", ("cpu",))

@@ -73,7 +73,7 @@ class Examples(NamedTuple):
 def model_named(name, folder, layers=None, **table):
     """Return the ``[model]`` table of a preset with a tokenizer's vocabulary, or of one of ``LLAMAS``."""
     if name not in LLAMAS:
-        preset = ModelConfig.from_table({"preset": name})
+        preset = ModelConfig.from_table({"architecture": "qwen3", "preset": name})
         return preset.model_copy(update={"vocab": 49_152, "layers": layers or preset.layers} | table)
     settings = {"model_type": "llama", "tie_word_embeddings": "cuts" not in table} | LLAMAS[name]
     if layers:

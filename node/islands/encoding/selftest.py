@@ -29,7 +29,9 @@ from atoll.protocol.diloco.fragments import make_layout
 from . import codecs_torch, pinned_memory
 from .device_replica import DeviceReplica, side_stream
 
-SMALL = ModelConfig.from_table({"width": 128, "layers": 2, "heads": 2, "kv_heads": 1, "ffn": 256, "context": 64})
+SMALL = ModelConfig.from_table(
+    {"architecture": "qwen3", "width": 128, "layers": 2, "heads": 2, "kv_heads": 1, "ffn": 256, "context": 64}
+)
 """The model that is trained on both the device and the CPU."""
 STEPS = 3
 TOLERANCES = {"float32": 1e-3, "bfloat16": 3e-2, "float16": 3e-2}

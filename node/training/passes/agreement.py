@@ -22,7 +22,7 @@ MAX_GRADIENT_ERROR = 0.5
 """The largest norm of the difference of two gradients, relative to the expected one. A gradient of zeros has 1."""
 SAMPLED = 4096
 """About so many elements of each gradient are compared, because a second gradient may not fit into memory."""
-TINY = {"width": 64, "layers": 1, "heads": 1, "kv_heads": 1, "ffn": 64, "context": 32}
+TINY = {"architecture": "qwen3", "width": 64, "layers": 1, "heads": 1, "kv_heads": 1, "ffn": 64, "context": 32}
 
 
 class Outcome(NamedTuple):

@@ -31,6 +31,7 @@ from ...node.models.model_hub import hub, move_to  # noqa: F401 (fixtures)
 SHRUNK = "--set model.layers=1 --set model.width=40 --set model.ffn=16 --context 16"
 """The choice follows the preset's name, so the model itself can be small."""
 PADDED_ROWS = 320
+QK_NORMS = 12 * 2 * 64
 """The rows for the 290 tokens of the tiny tokenizer."""
 PLAN = "plan --up 1Gbit --tokens 1M"
 
@@ -92,6 +93,7 @@ def test_text_that_the_default_suits_badly_gets_its_own_tokenizer_which_is_serve
     assert "tokenizer: learned from the data" in output.out
     assert "learning a tokenizer" not in output.err
     model = read_model_table(Manifest.load("server/run.toml").model)
+    assert model.has_qk_norm
 
     move_to("node")
     shutil.rmtree("organiser")
@@ -119,7 +121,7 @@ def test_the_default_stays_if_it_suits_the_text_or_no_tokenizer_would(is_noise, 
 
 def test_a_plan_without_data_counts_the_subwords_without_a_download(atoll, mock):
     subwords, plain = (json.loads(atoll(f"plan --preset 60m --json {more}").out) for more in ("", "--tokenizer bytes"))
-    assert subwords["parameters"] - plain["parameters"] == 2 * 640 * (tokenizer_choice.VOCABULARY - 256)
+    assert subwords["parameters"] - plain["parameters"] == 2 * 640 * (tokenizer_choice.VOCABULARY - 256) + QK_NORMS
     assert not mock.requested
 
 
@@ -159,7 +161,7 @@ def test_a_plan_counts_the_embeddings_and_the_subwords_and_downloads_once(atoll,
     chosen = plan("")
     plain = plan("--tokenizer bytes")
     assert chosen == plan(f"--tokenizer {llama}")
-    assert chosen["parameters"] - plain["parameters"] == 2 * 640 * (PADDED_ROWS - 256)
+    assert chosen["parameters"] - plain["parameters"] == 2 * 640 * (PADDED_ROWS - 256) + QK_NORMS
     assert chosen["epochs"] > 1.5 * plain["epochs"]
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     assert plan("") == chosen

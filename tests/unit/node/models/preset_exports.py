@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import json
 
+import numpy as np
+
 from atoll.node.data.tokens import plain_template
 from atoll.node.models.catalog import spec_of
+from atoll.organiser.data.learned_tokenizer import learn_tokenizer
 from atoll.organiser.exports.model_export import export_model
 from tests.support.tiny_models import sentences
 
@@ -38,8 +41,20 @@ def write_llama_tokenizer(folder):
     return str(folder)
 
 
+def write_learned_tokenizer(folder):
+    folder.mkdir()
+    learn_tokenizer([sentences(200)], 500, folder)
+    return str(folder)
+
+
+def scrambled(config):
+    """Return initial weights in which no gain is one, so that a mix-up of two tensors shows."""
+    weights = spec_of(config).initial()
+    return weights + np.random.default_rng(0).normal(0, 0.1, weights.size).astype(np.float32)
+
+
 def preset(**table):
-    return pinned(width=64, layers=1, heads=2, **{"context": 256} | table)
+    return pinned(**{"width": 64, "layers": 1, "heads": 2, "context": 256} | table)
 
 
 def exported(config, folder, *, merge=False, **data):

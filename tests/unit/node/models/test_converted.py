@@ -21,13 +21,14 @@ from atoll.node.training.learner import Learner
 from atoll.organiser.drafts.draft_to_manifest import model_table
 from atoll.organiser.drafts.from_flags import read_flags
 from atoll.organiser.drafts.manifest_verify import verify
+from atoll.organiser.drafts.model_pins import with_tokenizer_settings
 from atoll.organiser.drafts.model_turns import new_run
 from atoll.organiser.exports.model_export import export_model
 from tests.support import tiny_models
 
 from .hf_models import checkpoint
 from .local_servers import converter, free_port, program, serving
-from .preset_exports import PROMPT, exported, preset, system, write_llama_tokenizer
+from .preset_exports import PROMPT, exported, preset, scrambled, system, write_learned_tokenizer, write_llama_tokenizer
 
 pytestmark = [pytest.mark.long, pytest.mark.hub, pytest.mark.timeout(900)]
 
@@ -54,11 +55,14 @@ FAMILIES = {
     "llama": {"tokenizer": write_llama_tokenizer},
     "llama-without-bos": {"tokenizer": write_llama_tokenizer},
     "llama-padded": {"tokenizer": write_llama_tokenizer, "vocab": 384},
+    "learned": {"tokenizer": write_learned_tokenizer, "vocab": 512},
     "gpt2": {"tokenizer": "distilbert/distilgpt2"},
     "gpt2-padded": {"tokenizer": "distilbert/distilgpt2", "vocab": 50304},
     "smollm2": {"tokenizer": CHAT_MODEL},
     "smollm2-padded": {"tokenizer": CHAT_MODEL, "vocab": 49216},
 }
+NEW_RUNS = ("learned", "gpt2-padded", "smollm2-padded", "llama-padded")
+"""The families that get the architecture of a new run."""
 TEMPLATES = {"smollm2": None, "llama-without-bos": "{{ eos_token }}" + OWN_MARKERS}
 """The families with another template than the plain one. SmolLM2's own has a default system prompt."""
 
@@ -151,7 +155,7 @@ def preset_of(family, folder):
     table = dict(FAMILIES[family])
     if callable(table.get("tokenizer")):
         table["tokenizer"] = table["tokenizer"](folder / "tokenizer")
-    return preset(**table)
+    return preset(**with_tokenizer_settings(table) if family in NEW_RUNS else table)
 
 
 @pytest.mark.parametrize("family", FAMILIES)
@@ -173,7 +177,7 @@ def test_a_conversation_has_one_prompt_in_generate_transformers_and_llama_cpp(fa
             assert reply["usage"]["prompt_tokens"] == len(ids)
 
 
-@pytest.mark.parametrize("family", ["llama-padded", "gpt2-padded"])
+@pytest.mark.parametrize("family", ["llama-padded", "gpt2-padded", "learned"])
 def test_a_text_has_the_tokens_of_its_training_in_llama_cpp(family, llama_cpp, tmp_path):
     config = preset_of(family, tmp_path)
     exported(config, tmp_path / "out", chat_template=None, system_prompt=None)
@@ -181,3 +185,19 @@ def test_a_text_has_the_tokens_of_its_training_in_llama_cpp(family, llama_cpp, t
     with llama_cpp(tmp_path / "out") as post:
         for text in (TEXT, PUNCTUATED, tiny_models.sentences(20)):
             assert post("/tokenize", content=text, add_special=True)["tokens"] == trained.start + trained.encode(text)
+
+
+@pytest.mark.parametrize(
+    "table", [{"architecture": "qwen3"}, {"architecture": "qwen3", "tied": True, "kv_heads": 1}, {}]
+)
+def test_llama_cpp_gives_the_probabilities_of_the_built_in_model(table, llama_cpp, tmp_path):
+    config = preset(layers=2, tokenizer=write_learned_tokenizer(tmp_path / "tokenizer"), **table)
+    weights = scrambled(config)
+    export_model(checkpoint(config, weights), tmp_path / "out")
+    prompt = load_tokenizer(tmp_path / "out").encode(PUNCTUATED)
+    expected = spec_of(config).build(torch.from_numpy(weights)).predictor()(prompt).log_softmax(-1).tolist()
+    with llama_cpp(tmp_path / "out") as post:
+        found = post("/completion", prompt=prompt, n_predict=1, n_probs=20, grammar='root ::= "a"')
+    likeliest = {token["id"]: token["logprob"] for token in found["completion_probabilities"][0]["top_logprobs"]}
+    assert len(likeliest) == 20
+    assert likeliest == pytest.approx({token: expected[token] for token in likeliest}, abs=0.02)

@@ -28,7 +28,7 @@ from tests.support.manifests import new_manifest
 
 from ....support.tiny_models import write_corpus, write_model
 
-SMALL = {"width": 32, "layers": 4, "heads": 2, "ffn": 64, "context": 16}
+SMALL = {"architecture": "qwen3", "width": 32, "layers": 4, "heads": 2, "ffn": 64, "context": 16}
 
 
 @pytest.fixture
@@ -114,9 +114,9 @@ def test_a_tied_built_in_model_is_untied_with_a_notice(data):
     assert untying_notice({}, manifest) == []
 
 
-def test_a_model_with_a_bottleneck_is_not_exported_as_a_llama(tmp_path):
+def test_a_model_with_a_bottleneck_is_not_exported(tmp_path):
     spec = spec_of(ModelConfig.from_table(SMALL | {"cuts": "2", "bottleneck": 8}))
-    with pytest.raises(ConfigError, match="not a Llama"):
+    with pytest.raises(ConfigError, match="no class in transformers"):
         spec.export(spec.initial(), tmp_path)
 
 

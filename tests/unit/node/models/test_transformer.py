@@ -24,7 +24,7 @@ from atoll.protocol.base.errors import ManifestError, ResourceError
 from atoll.protocol.diloco.initial_weights import theta0
 from tests.support.losses import loss_on
 
-TABLE = {"width": 32, "layers": 2, "heads": 4, "kv_heads": 2, "ffn": 48, "context": 16}
+TABLE = {"architecture": "qwen3", "width": 32, "layers": 2, "heads": 4, "kv_heads": 2, "ffn": 48, "context": 16}
 
 
 def make(**overrides: object) -> tuple[ModelConfig, np.ndarray, Transformer]:

@@ -13,7 +13,9 @@ from atoll.node.training.fitting import fit_device
 from atoll.node.training.learner import Learner
 from atoll.organiser.drafts.model_pins import pin_model
 
-MODEL = ModelConfig.from_table({"width": 32, "layers": 2, "heads": 4, "kv_heads": 2, "ffn": 48, "context": 16})
+MODEL = ModelConfig.from_table(
+    {"architecture": "qwen3", "width": 32, "layers": 2, "heads": 4, "kv_heads": 2, "ffn": 48, "context": 16}
+)
 TEXT = np.frombuffer(b"the quick brown fox jumps over the lazy dog. " * 100, np.uint8)
 TOKENS = torch.arange(2 * 17).reshape(2, 17) * 7 % 250
 MASK = TOKENS[:, 1:] % 3 > 0

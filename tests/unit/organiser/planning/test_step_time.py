@@ -9,7 +9,7 @@ import pytest
 from atoll.node.sizing.shape import ModelShape
 from atoll.organiser.planning.job import Job, Settings
 from atoll.organiser.planning.machines import GPUS, Machine
-from atoll.organiser.planning.needs import busy_batch, needs_of, stage_seconds
+from atoll.organiser.planning.needs import busy_batch, needs_of, reachable_mfu, stage_seconds
 from atoll.organiser.planning.prediction import predict
 
 SMOL = ModelShape(134_515_008, 30, 576, 1536, 49152, 1024, 49152 * 576, is_builtin=False).with_lora(16)
@@ -55,3 +55,11 @@ def test_the_batch_grows_only_while_that_takes_no_time():
     assert step(job, 1) == step(job, batch) < step(job, batch + 1)
     assert busy_batch(job, 1, 2) == 2
     assert busy_batch(job_on("cpu"), 1, 100) == 1
+
+
+def test_qk_norm_waits_for_the_memory_too():
+    def mfu(architecture):
+        shape = ModelShape.from_preset("60m", architecture=architecture)
+        return reachable_mfu(replace(job_on("h100"), shape=shape), GPUS["h100"])
+
+    assert mfu("qwen3") < 0.97 * mfu("llama")

@@ -19,6 +19,7 @@ CHOICES = {
     "data.unit": "sequence",
     "inner.decay": "cosine linear wsd",
     "inner.optimizer": "muon adamw adamw8bit",
+    "model.architecture": "llama qwen3",
     "model.base_dtype": "float32 bfloat16 nf4",
     "model.source": "hf module",
     "outer.optimizer": "nesterov delayed-nesterov sgd",
