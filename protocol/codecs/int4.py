@@ -1,8 +1,8 @@
 """The ``int4`` codec, which stores two values per byte in blocks of 64 that share a scale.
 
 Blocks and scales are the same as in ``int8``. The sixteen levels are the normal quantiles of NF4 (arXiv:2305.14314)
-rounded to multiples of 1/127, so a decoded value is exactly an integer times the scale. docs/spec/codecs.md explains
-the choice.
+rounded to multiples of 1/127, so a decoded value is exactly an integer times the scale. Uniform levels and E3M0 trained
+equally well, but NF4's error depended least on the data (``python -m bench.codec_levels``).
 """
 
 from __future__ import annotations

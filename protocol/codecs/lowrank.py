@@ -1,7 +1,7 @@
 """The ``lowrank`` codec, which encodes the payloads of :mod:`atoll.protocol.diloco.lowrank` as ``int4``.
 
 A payload holds the factors of matrices and the tensors that are too small to factor. Averages use the same format.
-docs/spec/codecs.md explains the choice.
+docs/spec/codecs.md specifies it.
 """
 
 from __future__ import annotations

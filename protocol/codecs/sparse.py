@@ -3,6 +3,10 @@
 Each kept value is sent as a sign and one of two magnitudes. The codec needs error feedback, so that dropped values are
 sent later. An average is nonzero wherever any contribution is, so averages use another codec
 (:attr:`~.base.Codec.averages`).
+
+One magnitude would turn a single outlier into 63 spurious values. The encoder therefore splits the kept magnitudes into
+the two groups whose means leave the least squared error. :func:`.kernels_numpy.sparse_encode` is the reference for
+its ties and its rounding, which the specification leaves to the sender.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ as small as a contribution. Each round adds new directions on both sides to the 
 which corresponds to PowerSGD's warm start.
 
 All peers must decode an average to the same bits, so the arithmetic is float32 and float64 in a fixed order
-(:mod:`atoll.protocol.codecs.kernels`). docs/spec/codecs.md has the specification and the reasons.
+(:mod:`atoll.protocol.codecs.kernels`). docs/spec/codecs.md has the specification.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Centered clipping (arXiv 2106.11257) looks for the point a at which Σ wᵢ·cli
 longer vector to the length τ, and a very long one to less than τ. That point is a linear combination of the
 contributions xᵢ, so the iteration runs on their Gram matrix and never touches a chunk's values. Its bits may differ
 between machines, which is harmless because all peers apply the one result of the chunk's reducer. Members that check a
-reducer repeat the merge, and compare within a tolerance. docs/spec/dishonest-members.md explains the choices.
+reducer repeat the merge, and compare within a tolerance. docs/spec/protocol.md, Clipping, has the procedure.
 """
 
 from __future__ import annotations

@@ -74,7 +74,10 @@ class Limits:
     """Rate, stream and time limits of a :class:`StateServer`."""
 
     rate: float = 32e6
-    """Bytes per second over all clients. 0 means unlimited."""
+    """Bytes per second over all clients. 0 means unlimited.
+
+    It is fixed, because a limit that followed the measured bandwidth delayed newcomers more than it sped up rounds.
+    """
     burst: float = 8e6
     """Bytes that may be sent at once after an idle period."""
     asking_share: float = 0.25

@@ -13,6 +13,7 @@ MAX_RETURNED = MAX_HOLDERS * MAX_RANGES
 """The most ranges that belong to nobody."""
 MAX_ACCOUNTS = 2 * MAX_HOLDERS
 ACCOUNT_TAG_BYTES = 8
+"""A peer could find an identity with another's 4-byte tag, and would then use up that peer's leases."""
 MAX_CURSOR_BYTES = 64 + MAX_HOLDERS * (24 + 19 * MAX_RANGES) + 19 * MAX_RETURNED + 24 * MAX_ACCOUNTS
 """The size of the largest encoded :class:`Cursor`."""
 

@@ -41,8 +41,7 @@ def test_at_any_amplitude(name: str, amplitude: float) -> None:
         assert low <= np.linalg.norm(error) / np.linalg.norm(values.astype(np.float64)) <= high
 
 
-def test_the_bounds_are_those_of_the_specification() -> None:
-    """docs/spec/codecs.md."""
+def test_the_bounds_are_known() -> None:
     bounds = {name: codec.error(1.0) for name, codec in CODECS.items()}
     assert ALL["union"].error(1.0) == bounds["int8"]
     assert bounds == pytest.approx(

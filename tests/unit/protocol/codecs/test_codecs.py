@@ -304,8 +304,7 @@ def test_zeros_that_sparse_had_to_keep_stay_zeros() -> None:
 
 @pytest.mark.usefixtures("_kernels")
 @pytest.mark.parametrize("distribution", ["normal", "t3"])
-def test_errors_are_those_of_the_documents(distribution: str) -> None:
-    """docs/spec/codecs.md."""
+def test_the_relative_errors_are_known(distribution: str) -> None:
     rng = np.random.default_rng(1)
     n = 4096 * 32
     values = (rng.standard_normal(n) if distribution == "normal" else rng.standard_t(3, n)).astype(np.float32)
@@ -368,7 +367,6 @@ def test_averages_of_sparse_contributions_have_a_size_that_is_known_beforehand(
 
 
 def test_averages_of_sparse_contributions_are_small() -> None:
-    """The figures of docs/spec/codecs.md."""
     codec = averages_codec("sparse")
     assert [codec.average_size(4096, count) for count in (1, 2, 4, 8)] == [132, 246, 458, 850]
     assert codec.average_size(4096, 64) == codec.average_size(4096, 256) == codec.encoded_size(4096) == 4738
@@ -453,7 +451,7 @@ def test_a_manifest_takes_these_codecs_and_refuses_sparse_without_error_feedback
 
 @pytest.mark.usefixtures("_kernels")
 def test_vectors_of_the_specification() -> None:
-    """Those of docs/spec/codecs.md."""
+    """Those of docs/spec/codecs.md, and further edge cases."""
 
     def encoded(name: str, *values: float) -> str:
         return bytes(get_codec(name).encode(np.array(values, np.float32))).hex()

@@ -91,7 +91,7 @@ def test_delayed_nesterov_of_period_one_is_nesterov() -> None:
 
 @pytest.mark.usefixtures("_kernels")
 def test_vectors_of_delayed_nesterov() -> None:
-    """Those of docs/spec/codecs.md."""
+    """Three steps by the formulas of docs/spec/codecs.md."""
 
     def floats(words: str) -> Floats:
         return np.array([int(word, 16) for word in words.split()], np.uint32).view(np.float32)
