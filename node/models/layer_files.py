@@ -2,6 +2,8 @@
 
 A layer's file holds the bytes of its tensors unchanged. It is a function of the model's files, so the organiser, who
 only hashes it, and a node, which assembles it from byte ranges on the Hub, arrive at the same SHA-256.
+
+The Hub's own hashes cover whole files, so they could not verify those ranges.
 """
 
 from __future__ import annotations

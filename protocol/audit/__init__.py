@@ -6,5 +6,9 @@ Each such :mod:`.look` adds to the :mod:`.findings`, from which the :mod:`.judge
 keeps those in a :mod:`.book`, and exchanges them through a :mod:`.keeper`. None of this is consensus.
 docs/spec/audits.md is the specification.
 
+A member that trains on a share of its claimed rows reaches about the square root of that share of the honest z. Where
+neither test can expect anything, even noise is not flagged, but gets no pass. A dishonest majority of a roster can
+commit an invented entry for an absent member, and so make its next statement look repeated.
+
 This package may import every package of ``protocol`` before ``watch``, except ``libp2p``.
 """

@@ -1,4 +1,7 @@
-"""The acceptor's side of ``admission/1``: it judges what a peer shows, and grants badges (docs/spec/tickets.md)."""
+"""The acceptor's side of ``admission/1``: it judges what a peer shows, and grants badges (docs/spec/tickets.md).
+
+A bootstrap peer dates each use of a ticket, because a holder could backdate its own claim and displace a working node.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Gets a peer that lacks a phase's base into that phase with the fewest bytes.
 
 There are three ways: the averages that lead from a state on its disk to the base, the base itself, and a later
-checkpoint of the phase's chain. See docs/spec/phases.md, Coming late.
+checkpoint of the phase's chain. See docs/spec/phases.md, Following a transition.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Frames are checked and queued as they arrive. :meth:`Steps.next_work` then chooses the next call of the device: an
 update before a backward pass, and that before a forward pass.
+
+If float16 overflows, the lane repeats the step. A common loss scale would need further frames, and the stage with the
+largest gradients would decide it for all.
 """
 
 from __future__ import annotations

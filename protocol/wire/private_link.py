@@ -2,6 +2,8 @@
 
 The secret stands in the fragment of the page's URL, which no client sends. Each use has its own key, so the token
 that a browser sends over plain http opens neither a node's exchange nor the ticket.
+
+The keys are symmetric, so whoever has the link can also pose as the page.
 """
 
 from __future__ import annotations

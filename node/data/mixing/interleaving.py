@@ -3,7 +3,9 @@
 The shards lie end to end on a circle, each as long as its bytes. The parts of a shard are spaced evenly over a *window*
 around it, and an epoch walks once around the circle. With files of 100 MB and a window of 1 GB, ten files take turns,
 and one is replaced for every 100 MB that are trained. A node thus downloads what it trains on, and one window more for
-each place at which it starts.
+each place at which it starts. Fixed sets of files would need room for two sets at each change.
+
+The order is evenly spaced instead of random, because eight random files of eight languages miss about three languages.
 """
 
 from __future__ import annotations

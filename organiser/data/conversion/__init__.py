@@ -2,4 +2,6 @@
 
 A run pins and shares only the results, so its nodes need none of this code. The entry point is :mod:`.store`, which
 tells the kind of a file and converts it.
+
+What a peer gets is therefore what it trains on, and a better converter needs no new protocol.
 """

@@ -3,6 +3,8 @@
 Whoever names a base chooses the model: an old commit is a rewind, and a made-up digest replaces the weights. A reader
 cannot tell either from the record alone. So as many members of the base commit as a commit needs must sign that it was
 their current state (:mod:`atoll.protocol.phases.consenting`).
+
+The consent is no stronger than a commit: a quorum of admitted identities can forge either.
 """
 
 from __future__ import annotations
