@@ -1,8 +1,8 @@
 """Predicts the speed and duration of a run with given settings. Start at :func:`predict`.
 
 :mod:`.job` has the inputs. :mod:`.needs` predicts one node, :mod:`.batch_shares` how the nodes share the work, and
-:mod:`.network` one round. This module combines them, and allows for failures. docs/reference/planner.md explains the
-model.
+:mod:`.network` one round. This module combines them, and allows for failures. docs/reference/planner.md lists the
+main assumptions.
 """
 
 from __future__ import annotations

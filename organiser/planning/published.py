@@ -1,4 +1,4 @@
-"""Finds the published model whose pre-training a plan is nearest to. docs/reference/planner.md lists the sources."""
+"""Finds the published model whose pre-training a plan is nearest to."""
 
 from __future__ import annotations
 

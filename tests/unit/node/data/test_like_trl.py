@@ -1,6 +1,12 @@
 """Each format gives the token ids and labels of TRL's SFTTrainer.
 
-docs/reference/data-formats.md lists the exceptions.
+docs/reference/data-formats.md has the main exceptions. These further ones are intended too:
+
+- atoll honours ``weight``, ``label`` and ``chosen``, and converts tool calls into the form that the template expects.
+- It leaves out empty completions, rows that the template rejects, turns after the last trained answer, and the null
+  keys of Parquet and Arrow files.
+- It may tokenise a document of over 32,768 characters in pieces, which can change the tokens at a cut.
+- ``strftime_now`` gives a fixed date, so that all nodes get the same tokens.
 """
 
 import json
