@@ -2,7 +2,7 @@
 
 It needs root and the `bench` extra. Each case is one system in one condition. It is stored when it ends, so the same
 command resumes an interrupted race. The exit code is 1 if a case failed or the machine did not keep the pace.
-docs/dev/race.md describes the method.
+The package's docstring describes the method.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ def run_case(case: Case, options: argparse.Namespace) -> None:
     if stored and (report.has_kept_pace(stored[0]) or not options.again):
         return
     if case.system.startswith("torchft") and find_spec("torchft") is None:
-        raise Failed("torchft is not installed; build it as docs/dev/race.md describes")
+        raise Failed("torchft is not installed; build it as bench/README.md describes")
     print(f"running {case.name}", *case.changes, flush=True)
     write_rows(path, [measure(case, options.folder / "logs" / case.name)])
 

@@ -1,4 +1,14 @@
-"""The settings of the alternatives. They do not follow atoll's defaults, so their tuning outlasts a change of those."""
+"""The settings of the alternatives. They do not follow atoll's defaults, so their tuning outlasts a change of those.
+
+Each was chosen by the final loss and the duration of whole cases, with one seed and on a busy machine. Steps, links
+and kills were all a third faster than on the default course::
+
+    python -m bench.race --folder runs/tuning --conditions equal --systems torchft hivemind --set lr=0.01,0.02,0.04
+
+The values tried were 0.01, 0.02 and 0.04 for Muon's rate, 0.6 and 0.9 for torchft's outer momentum, and 10 and 52 s for
+its timeout (10 s is 13 s at the default pace). hivemind had 40 and 70 steps in a round with equal nodes, and 60 and 100
+with unequal ones. The other settings were not searched one by one. ``alpha`` is that of arXiv:2501.18512.
+"""
 
 from __future__ import annotations
 
@@ -73,5 +83,5 @@ TUNED = {
 
 
 def tuned(system: str, condition: str) -> Settings:
-    """Return the settings with which an alternative races. docs/dev/race.md says how they were chosen."""
+    """Return the settings with which an alternative races."""
     return TUNED[system, condition]

@@ -1,4 +1,8 @@
-"""Keeps what a frozen base predicts along rehearsed conversations, so that a node computes each of them only once."""
+"""Keeps what a frozen base predicts along rehearsed conversations, so that a node computes each of them only once.
+
+It keeps hidden states, because whole distributions would take gigabytes, and the likeliest tokens alone would change
+the loss.
+"""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ MAX_PEERS = 64
 PRECISION: Final = "float32"
 """Rows are compared with stored ones, so their arithmetic must not depend on a timing of the CPU."""
 
-_FAULTS = "the engine's simulator for faults (docs/dev/paired-runs.md)"
+_FAULTS = "the engine's simulator for faults (docs/dev/testing.md)"
 RETIRED = {
     "budget": "the row's own tokens",
     "idle": "peers of equal speed, since no node waits for slower ones",

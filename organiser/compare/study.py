@@ -1,4 +1,4 @@
-"""Reads and validates study files, which list the rows of a comparison (docs/dev/compare.md, Study files)."""
+"""Reads and validates study files, which list the rows of a comparison (docs/reference/compare.md)."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def read_study(
         raw = tomllib.loads(_text(path.read_bytes()))
     except OSError as error:
         raise ConfigError(
-            f"{why_unreadable(path, error)}; expected a study, a TOML file (docs/dev/compare.md)"
+            f"{why_unreadable(path, error)}; expected a study, a TOML file (docs/reference/compare.md)"
         ) from None
     except (UnicodeError, tomllib.TOMLDecodeError) as error:
         raise ConfigError(f"{path} is not a TOML file: {error}") from None

@@ -222,7 +222,7 @@ def _round_sizes(draft: Draft) -> dict[str, int | str]:
         sizes["max_group"] = seats(rules.nodes, draft.inner.batch)
     overlap = rules.inner_steps // rules.fragments if draft.trains_through else rules.overlap
     sizes["overlap"] = overlap
-    # Stale contributions are scaled down (docs/dev/compare.md), which requires a single round in flight.
+    # Stale contributions are scaled down (bench/figures.md), which requires a single round in flight.
     if rounds_in_flight(overlap, rules.fragments, rules.inner_steps) == 1:
         sizes["stale"] = "shorten"
 

@@ -3,6 +3,9 @@
 The duration of a round says little about one link, because it depends on the others too. The first chunks of each
 stream, however, flow before anybody can hold them up. The reducer sends a receipt for those bytes (:class:`Burst`), and
 the member times the receipts (:class:`LinkMeter`).
+
+A link that degrades delays up to three rounds before its member counts as slow. A peer whose downlink cannot carry the
+averages as fast as they are planned stays behind, and contributes nothing.
 """
 
 from __future__ import annotations
@@ -63,7 +66,10 @@ class _Sample(NamedTuple):
 
 
 def _best_from_median(receipts: list[_Sample]) -> float:
-    """Return the highest rate that the lower median receipt or a later one shows, or 0 without receipts."""
+    """Return the highest rate that the lower median receipt or a later one shows, or 0 without receipts.
+
+    The first receipt may come from a dishonest reducer, and the last from a slow one.
+    """
     median = max(len(receipts) - 1, 0) // 2
     later = receipts[median:]
     return max((receipt.total_bytes / receipt.seconds for receipt in later), default=0.0)

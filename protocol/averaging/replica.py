@@ -313,7 +313,8 @@ class Replica:
             rule: How the local weights move if training went on after the freeze.
             checked: The result of :func:`atoll.protocol.rules.averaged_chunk.check_all` for these chunks, if known.
             is_spent: Remove this peer's contribution from the chunks that were averaged without it too. A slow member
-                also removes it from empty chunks, where it would pile up.
+                also removes it from empty chunks, where it would pile up. Its unsent work would be outdated in a later
+                round, and keeping it did not lower the loss.
         """
         # Validate everything before the first write. Then work chunk by chunk, which needs almost no extra memory.
         averages = checked

@@ -186,7 +186,7 @@ class _Direction:
         self._bound()
 
     def read(self, reading: Reading) -> None:
-        """Take a measurement of this link alone (docs/dev/link-rates.md)."""
+        """Take a measurement of this link alone."""
         rate = reading.rate
         if not rate:
             return

@@ -1,8 +1,11 @@
-"""Measures the uplink of a new process before its first contribution (docs/dev/link-rates.md).
+"""Measures the uplink of a new process before its first contribution.
 
 A round waits for a link of unknown speed, so a slow one would hold up everybody. Unlike :mod:`.bandwidth_probe`, this
 needs no pause between rounds, because it uses only the partners' downlinks. It sends ever larger trains of frames until
 one keeps the link busy for long enough to be timed, which takes a few round trips however long those are.
+
+If this measurement is missing or too high, a slow link delays one round when its node joins. In a chain's first round,
+it may also get a partition, and that round may be aborted once. A declared cap avoids both.
 """
 
 from __future__ import annotations

@@ -78,6 +78,9 @@ def with_own_programs(environment: Mapping[str, str]) -> dict[str, str]:
 def add_packages(packages: Sequence[str]) -> None:
     """Install packages into this environment. An installed one changes only if it is named with another version.
 
+    This uses constraints instead of an extra of atoll. pip ignores the pins of an installed extra, and to resolve a
+    conflict it would look for a stranger's ``atoll`` in the index.
+
     Raises:
         UsageError: One of them is not a requirement.
         ResourceError: There is no installer, or it has failed.

@@ -6,6 +6,10 @@
 - ``libraries`` loads the libraries, and hides torch until a program imports it.
 - ``pool`` holds the servers of one pytest process.
 
+Whatever a fork cannot imitate starts cold, such as a process with another ``OMP_NUM_THREADS``, user or memory limit, or
+with a ``sitecustomize``. One that also works after the imports belongs in a folder that ``LATE_SITE`` names. The forks
+of one server share a hash seed, so starts alternate between two servers.
+
 These modules import only the standard library, and ``linux`` has the system calls.
 """
 

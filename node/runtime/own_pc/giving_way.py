@@ -1,4 +1,7 @@
-"""Decides when a node pauses for the machine's owner, for ``--give-way`` and ``--pause-for``."""
+"""Decides when a node pauses for the machine's owner, for ``--give-way`` and ``--pause-for``.
+
+It watches load and programs, and not the keyboard, because Linux has no single way to tell whether somebody is there.
+"""
 
 from __future__ import annotations
 

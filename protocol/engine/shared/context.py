@@ -57,7 +57,10 @@ class Context:
     reachable: bool
     events: Refusals
     nonce: bytes
-    """A random value that identifies this incarnation of the peer."""
+    """A random value that identifies this incarnation of the peer.
+
+    Rosters hold it, so a restarted peer cannot sign a second body for an old roster, and signing needs no disk write.
+    """
     messenger: Messenger
     directory: Directory
     anchor_tracker: AnchorTracker

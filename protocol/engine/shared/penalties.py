@@ -5,7 +5,11 @@ and excludes nobody: a penalised peer still trains, is invited and votes.
 
 A certain fault is penalised at once, with :meth:`Penalties.impose`. What may be mere lateness is recorded with
 :meth:`Penalties.miss`. A miss has the effect of a penalty until the next commit, and then becomes a penalty unless the
-peer has done its part meanwhile. See docs/dev/round-policy.md.
+peer has done its part meanwhile.
+
+A candidate misses by not calling a round that is long due, and a member by not answering a call or by claiming to be
+busy for too long. A coordinator's faults include an invalid, early or narrow roster, and a reducer's a failed partition
+or check.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Finds this machine's router, and asks it through UPnP for its outside address and to forward TCP ports.
 
 Importing this module imports aiohttp, so import it where it is used.
+
+The p2p daemon's own port mapping cannot forward the page, and reports no refusal. ``miniupnpc`` lacks wheels for some
+platforms, and NAT-PMP has no maintained library.
 """
 
 from __future__ import annotations

@@ -483,7 +483,7 @@ def test_backoff_limits_the_rounds_lost_to_an_uncooperative_peer(lie: Lie, share
 
 
 def commits_despite(*, wait_per_call: float, other_waits: float) -> float:
-    """The commits that fit into ``WINDOW`` beside these seconds of waiting (docs/dev/round-policy.md)."""
+    """The commits that fit into ``WINDOW`` beside these seconds of waiting."""
     usual_round = WINDOW / commits_without_a_liar()
     return (WINDOW - other_waits) / (usual_round + wait_per_call)
 

@@ -140,7 +140,7 @@ def test_a_newcomer_with_the_advised_rates_gets_all_its_work_averaged(codec):
     """A model of 34 million parameters, on links of 100 Mbit/s.
 
     The transfers must take seconds, because latency and the simulated links' queues delay each receipt by tenths of
-    a second (docs/dev/link-rates.md, The advised upload).
+    a second. The advised upload leaves 18 % of a round for that, so a delay of 0.3 s needs a round of 1.7 s.
     """
     run = manifest(
         parameters=1 << 15,
