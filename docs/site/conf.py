@@ -21,10 +21,10 @@ TREE = Path(__file__).resolve().parents[2]
 FOLDERS = ("docs", "bench", "examples")
 
 NAVIGATION = {
-    "New to atoll": ["docs/try", "docs/how-it-works", "docs/reference/results"],
+    "New to atoll": ["docs/alternatives", "docs/try", "docs/how-it-works", "docs/reference/results"],
     "For volunteers": ["docs/volunteer", "docs/troubleshooting"],
-    "For organisers": ["docs/host", "docs/models", "docs/data", "docs/operate", "docs/tune", "docs/large-models",
-                       "docs/security"],
+    "For organisers": ["docs/host", "docs/models", "docs/data", "docs/pretrain", "docs/operate", "docs/tune",
+                       "docs/large-models", "docs/security"],
     "For programmers": ["docs/own-loop", "examples/README", "docs/reference/python", "docs/reference/api"],
     "For everyone": ["docs/reference/README", "CHANGELOG", "SECURITY"],
     "For contributors": ["CONTRIBUTING", "docs/dev/architecture", "docs/spec/protocol", "bench/README"],
