@@ -25,8 +25,8 @@ It does not mean that:
 - The run keeps all other rules, such as those on tokens, leases, skipped outer steps, the range of a payload, and how
   far a server may tune each setting. `atoll verify` checks these, and the organiser's signature on the history.
 
-The script covers the settings in `SUPPORTED`, which include all that `atoll host` chooses for a model that fits on one
-node. For any other run, and for one that is invalid, it prints one line with the reason and exits with code 1.
+The script covers the settings in `SUPPORTED`. They include those that `atoll host` chooses for one group without
+stages. For any other run, and for one that is invalid, it prints one line with the reason and exits with code 1.
 
 It needs only `manifest.toml`, `phases/`, `store/`, `history/` and any `phase-*/`. Give others only these, because the
 folder also holds private keys. Stop the server before you copy them, or the copy may lack its newest rounds.
