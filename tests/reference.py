@@ -90,12 +90,13 @@ def visible(command: Any) -> list[Any]:
 
 
 def shared_options(found: list[tuple[str, Any]]) -> dict[Row, SharedOption]:
-    """Return the rows that several commands have word for word. Whatever a command requires stays in its own table."""
+    """Return the rows that several commands have word for word. Of what a command requires, only ADDRESS is shared."""
     options: dict[Row, SharedOption] = {}
     for name, command in found:
         for parameter in visible(command):
-            if parameter.param_type_name == "option" and not parameter.required:
-                flag = max(parameter.opts, key=len)
+            is_address = parameter.required and usage_of(command, parameter) == "ADDRESS"
+            if is_address or (parameter.param_type_name == "option" and not parameter.required):
+                flag = "ADDRESS" if is_address else max(parameter.opts, key=len)
                 option = options.setdefault(parameter_row(command, parameter), SharedOption(flag))
                 option.commands.append(name.removeprefix("atoll "))
                 option.panel = option.panel or parameter.rich_help_panel
@@ -110,7 +111,7 @@ def command_blocks(name: str, command: Any, shared: dict[Row, SharedOption]) -> 
     """Yield a command's help, the table of its own options, and links that name its shared ones."""
     yield f"## {name}"
     paragraphs = inspect.cleandoc(command.help or "").split("\f")[0].split("\n\n")
-    yield from (paragraph(text) for text in paragraphs if text)
+    yield from (paragraph(text) for text in paragraphs if text and not re.fullmatch("Examples?:", text))
     rows = [parameter_row(command, parameter) for parameter in visible(command)]
     own = [row for row in rows if row not in shared]
     if own:
@@ -142,7 +143,7 @@ def commands_page() -> str:
     shared = shared_options(found)
     index = " · ".join(f"[{name.removeprefix('atoll ')}]({anchor(name)})" for name, _ in found[1:])
     links = (
-        "Options that several commands take are described once, under [Shared options](#shared-options). "
+        "The run's `ADDRESS` and the options that several commands take are described once, under [Shared options](#shared-options). "
         "[Units and values](units.md) lists the units, and [Troubleshooting](../troubleshooting.md) the exit codes."
     )
     blocks = ["# Command reference", GENERATED, links, index]

@@ -19,7 +19,8 @@ def _commit(text: str | None) -> str | None:
     """Validate a commit id before any peer is contacted."""
     if text is not None and re.fullmatch(r"[0-9a-fA-F]{32,64}", text) is None:
         raise UsageError(
-            f"{text!r} is not a commit id; give at least 32 of its 64 hex digits, as a shorter prefix can be forged"
+            f"{text!r} is not the id of a round; give at least 32 of its 64 hex digits, as a shorter prefix can be "
+            "forged"
         )
     return text.lower() if text is not None else None
 
@@ -31,22 +32,20 @@ def anchor(
         str | None,
         option(
             "--commit -c",
-            "The commit id, or at least its first 32 digits.",
+            "The round's id, or at least its first 32 digits.",
             "ID",
-            default="the newest commit that most peers have",
+            default="the newest that most nodes have",
             callback=_commit,
         ),
     ] = None,
     json: JsonOption = False,
     timeout: QueryTimeoutOption = 20.0,
 ) -> int:
-    """Anchor a commit, so that all peers prefer chains that contain it over heavier ones.
+    """Sign the run's history up to a round, so that nodes prefer it to any other.
 
-    An anchor protects an open run from a heavier chain of fabricated work. A new anchor replaces all older ones.
-    Peers store it and pass it on, so you only need to repeat the command now and then. The command fetches the
-    commit and verifies its signatures before signing, but only you can judge whether it is the right commit. The
-    exit code is 2 if no peer has the commit or KEYFILE is not the owner's key, and 4 if no peer answers.
-    To let an archive anchor for you, see `atoll anchor delegate`.
+    This signature, the anchor, protects an open run from fabricated work, and replaces all older ones. The command
+    verifies the round's signatures, but only you can judge whether it is the right one. The exit code is 2 if the round
+    is not found or the key is wrong, and 4 if nobody answers.
 
     Examples:
 
@@ -66,25 +65,24 @@ def delegate(
     address: AddressArgument,
     key: KeyOption,
     days: Annotated[float, option("--days", "How long the delegation lasts.", "DAYS", min=0.001, max=3650)] = 365.0,
-    to: Annotated[
-        str | None, option("--to", "The peer id of the archive.", "PEER", default="the bootstrap peer in the address")
-    ] = None,
+    to: Annotated[str | None, option("--to", "The server's peer id.", "PEER", default="the one in the address")] = None,
     output: Annotated[
         Path | None,
         option("--output --out -o", "Write the delegation to this file.", "FILE", default="standard output"),
     ] = None,
     json: JsonOption = False,
     pause_on_divergence: Annotated[
-        bool, option("--pause-on-divergence", "Also let the archive pause the run when most nodes report a divergence.")
+        bool,
+        option(
+            "--pause-on-divergence",
+            "Also let the server pause the run when most nodes diverge. Only you can resume it.",
+        ),
     ] = False,
 ) -> int:
-    """Let an archive anchor commits for a limited time, so that the owner's key can stay offline.
+    """Let a server sign the run's history for a limited time, so that the owner's key can stay offline.
 
-    The command needs no network, and the run id does not change. Copy its output to the file `delegation` in the
-    archive's state folder, where a running archive finds it. The delegation is no secret, because only the archive's
-    key can use it. A new delegation replaces all older ones as soon as an anchor is signed with it.
-
-    With --pause-on-divergence, the archive can pause the run. Only you can continue it.
+    The command needs no network. Copy its output, which is no secret, to the file `delegation` in the server's state
+    folder. It needs no restart, and replaces all older delegations once it is used.
 
     Examples:
 

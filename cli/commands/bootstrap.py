@@ -50,7 +50,7 @@ def bootstrap(
         list[str] | None,
         network_option(
             "--peer",
-            "Another bootstrap peer of this run. Give the part after the @ in its address; repeatable.",
+            "Another server of this run: its address after the @. Repeatable.",
             "MULTIADDR",
             envvar="ATOLL_PEERS",
         ),
@@ -62,7 +62,7 @@ def bootstrap(
     json: JsonOption = False,
     share_data: Annotated[
         bool,
-        option("--share-data", "Serve the run's data to every admitted peer. Nodes then need no copy.", env=True),
+        option("--share-data", "Serve the run's data to admitted nodes, which then need no copy.", env=True),
     ] = False,
     data: Annotated[
         list[Path] | None,
@@ -70,22 +70,22 @@ def bootstrap(
     ] = None,
     http: HttpOption = None,
     archive: Annotated[
-        bool, _archive("--archive", "Keep the run's state and history. It then survives when all nodes leave.")
+        bool, _archive("--archive", "Keep the run's state and history, so that it survives when all nodes leave.")
     ] = False,
     archive_size: Annotated[
-        str, _archive("--archive-size", "The disk space for old checkpoints and averages.", "SIZE")
+        str, _archive("--archive-size", "Disk space for old checkpoints and averages.", "SIZE")
     ] = "20GB",
     delegation: Annotated[
         Path | None,
         _archive(
             "--delegation",
-            "Anchor commits with the output of `atoll anchor delegate`.",
+            "The output of `atoll anchor delegate`.",
             "FILE",
-            default="the file `delegation` in the state folder, if it exists",
+            default="`delegation` in the state folder",
         ),
     ] = None,
     anchor_every: Annotated[
-        int, _archive("--anchor-every", "With a delegation: the time between two anchors.", "SECONDS", min=1, max=86400)
+        int, _archive("--anchor-every", "How often to sign the history.", "SECONDS", min=1, max=86400)
     ] = 300,
     relay: RelayOption = False,
     relay_rate: RelayRateOption = None,
@@ -101,8 +101,8 @@ def bootstrap(
         list[str] | None,
         monitoring_option(
             "--notify",
-            "Tell this address what needs the organiser, and send it a daily summary. It is a webhook, or any URL of "
-            "Apprise, such as ntfys://ntfy.sh/TOPIC. @FILE reads URLs from a file, and 'off' means none. Repeatable.",
+            "Send alerts and a daily summary to this webhook or Apprise URL, such as ntfys://ntfy.sh/TOPIC. Also "
+            "@FILE or 'off'. Repeatable.",
             "URL",
         ),
     ] = None,
@@ -111,21 +111,18 @@ def bootstrap(
         int,
         network_option(
             "--trusted-proxies",
-            "How many reverse proxies the peers pass, such as 2 for a CDN and nginx. Each must append to "
-            "X-Forwarded-For. With too high a number, a visitor can choose its address.",
+            "The proxies that append to X-Forwarded-For, such as 2 for a CDN and nginx. Too high a number lets "
+            "visitors fake their address.",
             "N",
             min=0,
             max=16,
         ),
     ] = TRUSTED_PROXIES,
 ) -> int:
-    """Start a bootstrap peer, which serves a run's manifest and files, and print the run's address.
+    """Start a bare server for a signed manifest, and print the run's address.
 
-    The address is all that a volunteer needs. In a private run, it holds the ticket of the link, so send it like a
-    password. It is the only thing on standard output, and the command to join is printed on standard error. The peer's
-    identity is kept in the state folder, so the address stays the same after a restart on the same port. The run
-    continues while the peer is down, as long as nodes have their data. `atoll host` starts a bootstrap peer with
-    everything that a run over the internet needs.
+    Most runs use `atoll host` instead. The address is the only thing on standard output, and stays the same after a
+    restart on the same port. In a private run it holds the link's secret, so send it like a password.
 
     Examples:
 
@@ -148,7 +145,7 @@ def bootstrap(
         if not archive and getattr(ctx.get_parameter_source(name), "name", "") == "COMMANDLINE":
             raise UsageError(f"--{name.replace('_', '-')} is a setting of the archive; add --archive")
     if helper and not archive:
-        raise UsageError("--helper needs a peer that follows the run; add --archive")
+        raise UsageError("--helper needs a server that follows the run; add --archive")
     if helper is None:
         helper = archive and relay
     archiving = ArchiveOptions(parse_size(archive_size), anchor_every, delegation) if archive else None

@@ -20,7 +20,7 @@ def compare(
         typer.Argument(metavar="MANIFEST", help="Manifests to compare; the first is the reference."),
     ] = None,
     study: Annotated[
-        Path | None, option("--study", "Variants of one manifest. A study can have sweeps and unequal peers.", "FILE")
+        Path | None, option("--study", "Variants of one manifest, with sweeps or unequal nodes.", "FILE")
     ] = None,
     seeds: Annotated[int | None, option("--seeds", "Seeds for each row.", default="3", min=1, max=1000)] = None,
     max_seeds: Annotated[
@@ -33,9 +33,9 @@ def compare(
     ] = None,
     peers: Annotated[
         int | None,
-        option("--peers -n", "Peers in each run.", default="from the study or round.nodes, or 4", min=1, max=64),
+        option("--peers -n", "Nodes in each run.", default="from the study or round.nodes, or 4", min=1, max=64),
     ] = None,
-    real: Annotated[bool, option("--real", "Run real nodes on this machine instead of simulated peers.")] = False,
+    real: Annotated[bool, option("--real", "Run real nodes on this machine instead of simulated ones.")] = False,
     out: Annotated[Path, option("--out -o", "The output folder. Reuse it to resume.", "DIR")] = Path("runs/compare"),
     baseline: Annotated[bool, option("--baseline", "Add data-parallel training with a learning-rate sweep.")] = False,
     margin: Annotated[
@@ -45,12 +45,12 @@ def compare(
     aa: Annotated[
         bool, option("--aa/--no-aa", "Measure the noise with the reference on other samples.", group=VERDICT)
     ] = True,
-    link: Annotated[str, option("--link", "Each peer's link.", "RATE,LATENCY", group=SIMULATION)] = "20mbit,50ms",
+    link: Annotated[str, option("--link", "Each node's link.", "RATE,LATENCY", group=SIMULATION)] = "20mbit,50ms",
     step_time: Annotated[
         float | None,
         option(
             "--step-time",
-            "The duration of an inner step, also for rounds by time, unless a row sets scenario.step_time.",
+            "The duration of an inner step, unless a row sets scenario.step_time.",
             "SECONDS",
             group=SIMULATION,
             default="measured on this machine",
@@ -73,11 +73,10 @@ def compare(
         option("--token-cost", "State how many times the tokens of one tuned process each row needs.", group=VERDICT),
     ] = False,
 ) -> int:
-    """Train several manifests with simulated peers and compare their validation loss.
+    """Train several manifests with simulated nodes and compare their validation loss.
 
-    Each run is one process without a network, or with --real a swarm of nodes on this machine. Rows are compared seed
-    by seed. The table shows the mean difference, its 95 % confidence interval and a verdict against the margin.
-    Finished runs are stored, so repeating an interrupted command resumes it.
+    The table shows each row's mean difference from the first at equal seeds, with its 95 % confidence interval.
+    Repeating an interrupted command resumes it.
 
     Examples:
 

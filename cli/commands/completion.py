@@ -85,8 +85,7 @@ def completion(
 ) -> int:
     """Print the script with which a shell completes commands and options.
 
-    It changes no file. Save it, and load it with `source` in ~/.bashrc or ~/.zshrc. fish loads it by itself from the
-    place in the example. Save it again after an update of atoll.
+    Save it, and load it with `source` in ~/.bashrc or ~/.zshrc. Save it again after an update.
 
     Examples:
 

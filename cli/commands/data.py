@@ -58,7 +58,7 @@ ColumnsOption = Annotated[
     str | None,
     data_option(
         "--columns",
-        "What each column is, such as prompt=question,completion=answer. | separates weighted sources.",
+        "Such as prompt=question,completion=answer. | separates weighted sources.",
         "ROLE=NAME,...",
         env=False,
         default="detected",
@@ -68,7 +68,7 @@ ChatTemplateOption = Annotated[
     str | None,
     data_option(
         "--chat-template",
-        "The chat template of another model, a Jinja file, or plain for atoll's own.",
+        "A model, a Jinja file, or plain for atoll's own.",
         "NAME|FILE",
         env=False,
         default="the tokenizer's, or else plain for conversations",
@@ -77,7 +77,7 @@ ChatTemplateOption = Annotated[
 ]
 LossOnOption = Annotated[
     str | None,
-    data_option("--loss-on", "Which tokens of an example are trained.", "answers|all", env=False, default="answers"),
+    data_option("--loss-on", "Which tokens are trained.", "answers|all", env=False, default="answers"),
 ]
 
 data_app = typer.Typer(help="Inspect training data.", no_args_is_help=True)
@@ -109,9 +109,8 @@ def show(
 ) -> int:
     """Show which files a run would use and skip, how many documents they hold, and the first one.
 
-    With --model or --tokenizer, it prints the first examples as the model sees them, with the trained tokens marked,
-    and counts the tokens, the trained tokens, the padding and the truncated examples. No weights are downloaded.
-    Without them, a Hub data set is only listed, so its documents are not counted.
+    With --model or --tokenizer, it also marks the trained tokens in the first examples, and counts tokens, padding and
+    truncated examples. No weights are downloaded. Without them, a Hub data set is only listed.
 
     Examples:
 

@@ -48,9 +48,7 @@ def doctor(
     json: JsonOption = False,
     device_memory: DeviceMemoryOption = None,
     stage: StageOption = None,
-    benchmark: Annotated[
-        bool, option("--benchmark", "Also measure training speed and memory, and print a table for a report.")
-    ] = False,
+    benchmark: Annotated[bool, option("--benchmark", "Also measure training speed and memory.")] = False,
     preset: Annotated[
         str | None, option("--preset", "The model for --benchmark.", "NAME", default="150m on a GPU, tiny on a CPU")
     ] = None,
@@ -58,14 +56,10 @@ def doctor(
 ) -> int:
     """Check whether this machine can run a node, and say how to fix what is wrong.
 
-    The command checks the device, its driver, memory, disk space, the clock, ports and reachability, and asks for the
-    run's data and model files. It takes all options of `atoll node`.
+    It checks the device, memory, disk, clock, ports and the run's files, and takes all options of `atoll node`. Without
+    an address, it checks only this machine. It does not join the run or disturb a running node.
 
-    Without an address, it checks only this machine. It does not take part in the run, downloads no weights, and does
-    not disturb a running node. Its output is suitable for a bug report.
-
-    The exit code is 0 if a node can join, even with warnings. Otherwise it is the code with which the node would
-    exit, such as 4 for the network and 7 for the device, memory, disk or a port.
+    The exit code is 0 if a node can join, and otherwise the one with which the node would exit.
 
     Examples:
 

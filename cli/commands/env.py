@@ -21,8 +21,7 @@ def install(
 ) -> int:
     """Install packages beside atoll, without changing those that it has.
 
-    A new package comes in the version that atoll's lock names, if it names one. To get another version of any package,
-    give it with that version.
+    A package comes in the version of atoll's lock, if that names one and you give no other.
 
     Examples:
 
@@ -42,8 +41,7 @@ def run(
 ) -> int:
     """Run a program that is installed beside atoll.
 
-    pipx and uv put only atoll itself on the PATH. The program runs as it would without atoll, and its exit code is
-    this command's.
+    pipx and uv put only atoll itself on the PATH. The exit code is the program's.
 
     Examples:
 

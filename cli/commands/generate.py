@@ -51,7 +51,7 @@ def generate(
     temperature: Annotated[
         float, option("--temperature", "Sampling temperature; 0 picks the likeliest token.", min=0, max=10)
     ] = 0.7,
-    seed: Annotated[int, option("--seed", "The sampling seed. The same seed gives the same text.", min=0)] = 0,
+    seed: Annotated[int, option("--seed", "The sampling seed.", min=0)] = 0,
     device: DeviceOption = "auto",
     json: JsonOption = False,
     chat: Annotated[
@@ -65,7 +65,7 @@ def generate(
         int | None,
         option(
             "--held-out",
-            "Show so many held-out questions, each with its reference, the base's answer and the current one.",
+            "Answer this many held-out questions, beside the reference and the base model.",
             "COUNT",
             min=1,
         ),
@@ -80,8 +80,6 @@ def generate(
     ctx: typer.Context = None,  # type: ignore[assignment]
 ) -> int:
     """Generate text from a prompt with a trained model.
-
-    `atoll swarm` saves a checkpoint in its output folder, and a node saves them under checkpoints/ in its state folder.
 
     Examples:
 

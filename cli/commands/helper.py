@@ -41,8 +41,8 @@ def helper(
 ) -> int:
     """Average the updates of a run's nodes on this server, which makes their rounds faster.
 
-    A helper needs no GPU and no data, but an open TCP port and a link that is several times as fast as a node's. Its
-    share grows with every round that it finishes in time. You can stop it at any moment, and the nodes take over.
+    A helper needs no GPU and no data, but an open TCP port and a link that is several times as fast as a node's. You
+    can stop it at any moment, and the nodes take over.
 
     Examples:
 

@@ -33,7 +33,7 @@ def host(
         str | None,
         network_option(
             "--public-name",
-            "The DNS name or IP address at which volunteers reach you, or the https:// URL of a tunnel to the page.",
+            "Your DNS name or IP address, or a tunnel's https:// URL.",
             "HOST[:PORT]",
         ),
     ] = None,
@@ -53,21 +53,17 @@ def host(
     ] = None,
     manifest: Annotated[Path | None, _source("--manifest -m", "Serve a signed manifest.", "FILE")] = None,
     join: Annotated[str | None, _source("--join", "Add this server to a live run.", "ADDRESS")] = None,
-    after: Annotated[
-        Path | None, _source("--after", "Start the next run with the key and URL of the run in this folder.", "DIR")
-    ] = None,
+    after: Annotated[Path | None, _source("--after", "Reuse the key and URL of the run in this folder.", "DIR")] = None,
     key: Annotated[
         Path | None, option("--key -k", "The owner's key.", "KEYFILE", default="owner.key in the state folder")
     ] = None,
-    service: Annotated[
-        ServiceKind | None, option("--service", "Write the files of a service that runs the server, and exit.")
-    ] = None,
+    service: Annotated[ServiceKind | None, option("--service", "Write the files of a service, and exit.")] = None,
     observer: Annotated[
         bool | None, option("--observer/--no-observer", "Evaluate the run here.", default="if the model fits the RAM")
     ] = None,
     listen: Annotated[
         list[str] | None,
-        network_option("--listen", "Where to accept peers. Repeatable.", "[IP:]PORT", default=f"{PORT}"),
+        network_option("--listen", "Where to accept nodes. Repeatable.", "[IP:]PORT", default=f"{PORT}"),
     ] = None,
     http: Annotated[
         str | None,
@@ -78,7 +74,7 @@ def host(
         bool | None,
         option(
             "--pause-on-divergence/--no-pause-on-divergence",
-            "Let the server pause the run when most nodes report a divergence.",
+            "Pause the run when most nodes diverge.",
             default="in a new run",
         ),
     ] = None,
@@ -90,7 +86,7 @@ def host(
         bool | None,
         option(
             "--auto-tune/--no-auto-tune",
-            "Let the server tune group size, batch, round length, codec, overlap and budget as nodes come and go.",
+            "Tune group size, batch, round length, codec, overlap and budget as nodes come and go.",
             default="in pre-training, and with --days or --until",
         ),
     ] = None,
@@ -98,16 +94,11 @@ def host(
 ) -> int:
     """Plan, sign and start a run, and print how volunteers join it.
 
-    A new run is private: only those with the link that this prints can join or watch, unless --admit says otherwise.
+    By default, only those with the printed link can join or watch. The server shares the data, relays and averages for
+    the nodes, keeps a copy of the run, and serves its page. If the model fits, it also evaluates and audits.
 
-    The server introduces newcomers, shares the data, relays for nodes behind NAT, helps with the averaging, archives
-    and anchors the run, and serves its web page. If the model fits, an observer adds the validation loss and audits.
-    The command takes the options of `atoll plan`, `atoll bootstrap` and `atoll observe`. By default, it plans for
-    nodes behind NAT with 20 Mbit/s of upload and 100 Mbit/s of download, and fine-tunes for 3 to 10 epochs.
-
-    Started again with the same state folder, it resumes the run. It remembers the server's options, and those that you
-    give replace them. A pre-training run tunes itself. So does any run with --days or --until, to meet that
-    deadline, which a restart can move.
+    Started again with the same state folder, it resumes the run with the same options, except those that you give. A
+    restart can also move the deadline.
 
     Examples:
 
@@ -117,9 +108,7 @@ def host(
 
       atoll host --preset demo --data corpus/ --upnp --max-upload 20Mbit
 
-      atoll host --service systemd
-
-      atoll host --expected-hours sat,sun --skip-check
+      atoll host --service systemd --expected-hours sat,sun --skip-check
 
       atoll host --volunteer-traffic 300GB --server-traffic 2TB --relay-rate 50Mbit --trusted-proxies 2
 
@@ -131,11 +120,11 @@ def host(
 
       atoll host --preset demo --gpu cpu --tokens 3M --lr 0.01 --public-name 127.0.0.1 --listen 4001 --http 8000
 
-      atoll host --init-from first-run --data chats.jsonl --epochs 1 --set round.quorum=3 --public-name example.org
+      atoll host --init-from first-run --data chats.jsonl --epochs 1 --set round.quorum=3
 
       atoll host --after ~/.local/state/atoll/host --preset 150m --data corpus/
 
-      atoll host --manifest run.toml --until 2030-03-01 --public-name run.example.org --verbose
+      atoll host --manifest run.toml --until 2030-03-01 --verbose
 
       atoll host --join ADDRESS --public-name second.example.org --state /srv/atoll
     """

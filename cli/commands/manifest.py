@@ -41,8 +41,7 @@ def show(
 ) -> int:
     """Show a manifest's fields, its run id and whether its signature is valid.
 
-    In a large draft, values that are slow to compute are shown as "auto", and so is the run id. With --json they are
-    computed, unless that needs a download or files that are not on this machine.
+    Values that are slow to compute are shown as "auto". --json computes those for which this machine has the files.
     """
     from atoll.organiser.drafts.manifest_draft import naming
     from atoll.organiser.drafts.manifest_preview import missing_inputs, preview
@@ -87,8 +86,7 @@ def sign(
 ) -> int:
     """Compute the missing and "auto" values of a manifest, and sign it with your key.
 
-    FILE is updated in place and keeps its comments and order. KEYFILE makes you the run's owner. Keep it safe:
-    anyone who has it can sign as you, and it cannot be recovered.
+    FILE is updated in place. Keep KEYFILE safe: anyone who has it can sign as you, and it cannot be recovered.
 
     Example:
 
@@ -119,8 +117,7 @@ def sign(
 def check(file: FileArgument) -> int:
     """Check that a manifest is ready to run, and summarise its model and data.
 
-    The exit code is 3 if the manifest has a problem or is not signed. Settings that have no effect, and more
-    than four epochs, produce a warning.
+    The exit code is 3 if the manifest has a problem or is not signed.
     """
     from atoll.node.models.files import looking_in
     from atoll.organiser.drafts.manifest_verify import data_here, verify

@@ -22,7 +22,18 @@ from atoll.cli.options.model_options import (
     TokensOption,
 )
 from atoll.cli.options.option import option
-from atoll.cli.options.setting_options import ROUNDS, TRAINING, AdmitOption, ForceOption, LrOption, SetOption, setting
+from atoll.cli.options.setting_options import (
+    BATCH,
+    MAX_GROUP,
+    QUORUM,
+    ROUNDS,
+    TRAINING,
+    AdmitOption,
+    ForceOption,
+    LrOption,
+    SetOption,
+    setting,
+)
 from atoll.cli.options.stage_options import ActivationsOption, BottleneckOption, StagesOption
 from atoll.cli.output.manifest_output import VerboseOption, announce_model, print_draft
 from atoll.protocol.base.printable import repair_text
@@ -52,7 +63,7 @@ def new(
         str | None, setting("--optimizer", "", TRAINING, "muon; adamw with --model; the old run's with --init-from")
     ] = None,
     lr: LrOption = None,
-    batch: Annotated[int | None, setting("--batch", group=TRAINING, default=SCALED)] = None,
+    batch: Annotated[int | None, setting("--batch", BATCH, TRAINING, default=SCALED)] = None,
     inner_steps: Annotated[int | None, setting("--inner-steps -H", "Inner steps in a round.", ROUNDS, SCALED)] = None,
     fragments: Annotated[int | None, setting("--fragments", group=ROUNDS)] = None,
     overlap: Annotated[
@@ -62,13 +73,15 @@ def new(
     every: Annotated[
         str | None, option("--every", "Tokens or time between rounds, such as 1M or 90s.", "AMOUNT", group=ROUNDS)
     ] = None,
-    quorum: Annotated[int | None, setting("--quorum", group=ROUNDS, default="a third of --peers, from 2 to 9")] = None,
+    quorum: Annotated[
+        int | None, setting("--quorum", QUORUM, ROUNDS, default="a third of --peers, from 2 to 9")
+    ] = None,
     max_group: Annotated[
-        int | None, setting("--max-group", group=ROUNDS, default="up to 1.5 times --peers, or 4 more")
+        int | None, setting("--max-group", MAX_GROUP, ROUNDS, default="up to 1.5 times --peers, or 4 more")
     ] = None,
     average: Annotated[str | None, setting("--average", group=ROUNDS)] = None,
     weights: Annotated[str | None, setting("--weights", group=ROUNDS)] = None,
-    codec: Annotated[str | None, setting("--codec", "How pseudo-gradients are compressed.", ROUNDS)] = None,
+    codec: Annotated[str | None, setting("--codec", "How updates are compressed.", ROUNDS)] = None,
     rank: Annotated[int | None, setting("--rank", "The rank of --codec lowrank.", ROUNDS, "at most 8")] = None,
     rounds: Annotated[int | None, setting("--rounds -r", "The length of the run in rounds.")] = None,
     seed: Annotated[int | None, setting("--seed", group=TRAINING)] = None,
@@ -109,9 +122,7 @@ def new(
 ) -> int:
     """Write a draft manifest with a comment on every field.
 
-    Edit the draft, then sign it. Signing computes the "auto" values, such as the model's shape and the hash of the
-    data. Replace an "auto" to set a value yourself. `atoll manifest show` also lists the fields that the draft
-    omits.
+    Edit the draft, then sign it. Signing computes the "auto" values that you have not replaced.
 
     Examples:
 

@@ -63,7 +63,7 @@ def node(
     state: StateOption = None,
     name: Annotated[
         str | None,
-        option("--name", "The name that other peers see; '' for none.", env=True, default="two words from the peer id"),
+        option("--name", "The name that others see; '' for none.", env=True, default="two words from the peer id"),
     ] = None,
     device: DeviceOption = "auto",
     threads: ThreadsOption = 0,
@@ -81,7 +81,7 @@ def node(
         float | None,
         option(
             "--keep-every",
-            "How often to save uncommitted progress, at 4 bytes per parameter; 0 disables it.",
+            "How often to save work that is not yet averaged, at 4 bytes per parameter; 0 disables it.",
             "SECONDS",
             env=True,
             default="from 5s for a tiny model to hours for a large one",
@@ -126,9 +126,7 @@ def node(
     precision: PrecisionOption = "auto",
     verbose: DetailsOption = False,
     upnp: UpnpOption = False,
-    follow: Annotated[
-        bool, option("--follow", "Wait for the owner's next run when this one ends, and join it.", env=True)
-    ] = False,
+    follow: Annotated[bool, option("--follow", "Join the organiser's next run when this one ends.", env=True)] = False,
     give_way: Annotated[
         bool,
         device_option(
@@ -142,9 +140,7 @@ def node(
 ) -> int:
     """Join a run and train on this machine.
 
-    The node fetches the signed manifest, downloads the run's current state, trains locally and averages with the
-    other peers in every round. If no peer answers, it reports its attempts and exits after --timeout. Ctrl-C leaves the
-    run cleanly, and a restarted node continues with the same identity. If the run address is local, the node
+    Ctrl-C leaves the run cleanly, and a restarted node keeps its identity. If the run address is local, the node
     listens only on 127.0.0.1 by default.
 
     If the run has its own training script, put the command that starts it after --. The node ends the script to

@@ -36,8 +36,8 @@ OnCheckpointOption = Annotated[
     str | None,
     option(
         "--on-checkpoint",
-        "Export the model regularly, and run this command on it. The folder replaces {} or is appended, and no shell "
-        "is used. Numbers that the command prints as a JSON object become metrics of the run.",
+        "Run this command, without a shell, on regular exports. The folder replaces {} or is appended. Numbers in a "
+        "JSON object that it prints become metrics.",
         "COMMAND",
         env=True,
         group="Evaluation",
@@ -47,7 +47,7 @@ OnCheckpointEveryOption = Annotated[
     int | None,
     option(
         "--on-checkpoint-every",
-        "The outer steps between two calls of --on-checkpoint.",
+        "The outer steps between two calls.",
         "STEPS",
         env=True,
         group="Evaluation",
@@ -59,7 +59,7 @@ OnCheckpointTimeoutOption = Annotated[
     float,
     option(
         "--on-checkpoint-timeout",
-        "End a call of --on-checkpoint after this time.",
+        "End a call after this time.",
         "MINUTES",
         env=True,
         group="Evaluation",
@@ -71,11 +71,11 @@ PublishOption = Annotated[
     str | None,
     _publishing(
         "--publish",
-        "Upload the model to this Hugging Face repository, regularly and at the end. 'off' means none.",
+        "The Hugging Face repository for regular uploads and the final one, or 'off'.",
         "USER/MODEL",
     ),
 ]
-PublishEveryOption = Annotated[float, _publishing("--publish-every", "The time between two uploads.", "MINUTES", min=0)]
+PublishEveryOption = Annotated[float, _publishing("--publish-every", "The time between uploads.", "MINUTES", min=0)]
 PublishKeepOption = Annotated[
     int, _publishing("--publish-keep", "The uploads to keep. Older weights are deleted from the Hub.", "COUNT", min=1)
 ]
@@ -83,7 +83,7 @@ PublishPrivateOption = Annotated[
     bool,
     _publishing(
         "--publish-private/--publish-public",
-        "Who can download the uploads. A public repository needs --publish-public.",
+        "Who can download the uploads.",
     ),
 ]
 LicenseOption = Annotated[
@@ -94,7 +94,7 @@ PromptsOption = Annotated[
     str | None,
     option(
         "--prompts",
-        "Show the model's answers to these prompts or conversations on the page. 'off' means none.",
+        "Prompts or conversations whose answers the page shows, or 'off'.",
         "FILE",
         env=True,
         group="Evaluation",
@@ -114,7 +114,7 @@ def observe(
     seed: SeedOption = None,
     timeout: TimeoutOption = 60.0,
     every: Annotated[
-        int, option("--every", "The commits between evaluations. With 0, no data is needed.", env=True, min=0)
+        int, option("--every", "The rounds between evaluations. With 0, no data is needed.", env=True, min=0)
     ] = 1,
     log: LogOption = LogStyle.auto,
     max_tokens: Annotated[
@@ -148,7 +148,7 @@ def observe(
 ) -> int:
     """Follow a run without training, and evaluate its global weights on the validation data.
 
-    The observer writes `evaluation` events to events.jsonl in its state folder. `atoll swarm` starts one for you.
+    It writes `evaluation` events to events.jsonl in its state folder. `atoll host` does this for you.
 
     Examples:
 

@@ -24,8 +24,8 @@ RESUME_WITHIN = 5.0
 def pause(address: OptionalAddressArgument = None, state: StateOption = None, json: JsonOption = False) -> int:
     """Pause this machine's nodes, and free their GPUs.
 
-    A node sends its update with the next round, and keeps its identity and credit. It stays paused until `atoll
-    resume`, even if it is restarted. Without an address or --state, this applies to all default state folders.
+    A node hands in its work, and stays paused until `atoll resume`, even if it is restarted. Without an address or
+    --state, this applies to all default state folders.
 
     Examples:
 

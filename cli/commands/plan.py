@@ -26,7 +26,16 @@ from atoll.cli.options.model_options import (
     TokenizerOption,
 )
 from atoll.cli.options.option import JsonOption, option
-from atoll.cli.options.setting_options import AdmitOption, ForceOption, LrOption, SetOption, setting
+from atoll.cli.options.setting_options import (
+    BATCH,
+    MAX_GROUP,
+    QUORUM,
+    AdmitOption,
+    ForceOption,
+    LrOption,
+    SetOption,
+    setting,
+)
 from atoll.cli.output.manifest_output import VerboseOption, announce_model, print_draft, print_notes
 from atoll.node.reporting.command_warnings import print_warning
 from atoll.organiser.drafts.summaries import Notes
@@ -164,7 +173,7 @@ def plan(
         int | None,
         option(
             "--tokens",
-            "The token budget, such as 3B. Fine-tuning takes 3 epochs without it, or up to 10 on few examples.",
+            "The token budget, such as 3B. Fine-tuning defaults to 3 to 10 epochs.",
             "COUNT",
             default="usually 20 a parameter",
             parser=parse_count,
@@ -175,7 +184,7 @@ def plan(
     ] = None,
     gpu: Annotated[str | None, _machine("--gpu", "Each node's GPU, such as h100, or cpu.", "NAME", "rtx3090")] = None,
     gpus: Annotated[int | None, _machine("--gpus", "The GPUs in each node.", default="1")] = None,
-    up: Annotated[str | None, _machine("--up", "Each node's upload rate, such as 20Mbit.", "RATE", "20Mbit")] = None,
+    up: Annotated[str | None, _machine("--up", "Each node's upload rate.", "RATE", "20Mbit")] = None,
     down: Annotated[
         str | None, _machine("--down", "Each node's download rate.", "RATE", "100Mbit, or --up if that is more")
     ] = None,
@@ -185,20 +194,20 @@ def plan(
     machines: Annotated[
         Path | None, _machine("--machines", "Unequal machines, as TOML. The options above are its defaults.", "FILE")
     ] = None,
-    rtt: Annotated[str, _machine("--rtt", "The round-trip time between nodes.", "DURATION")] = RTT,
-    mfu: Annotated[float | None, _machine("--mfu", "The share of the peak speed in training.", default="0.35")] = None,
+    rtt: Annotated[str, _machine("--rtt", "The nodes' round-trip time.", "DURATION")] = RTT,
+    mfu: Annotated[float | None, _machine("--mfu", "The share of peak speed reached.", default="0.35")] = None,
     step_time: Annotated[
-        str | None, _machine("--step-time", "The measured time of an inner step of --batch sequences.", "DURATION")
+        str | None, _machine("--step-time", "The measured time of a step of --batch sequences.", "DURATION")
     ] = None,
     mtbf: Annotated[str | None, _machine("--mtbf", "The mean time between a node's failures.", "DURATION")] = None,
     downtime: Annotated[str, _machine("--downtime", "With --mtbf: how long a node is away.", "DURATION")] = DOWNTIME,
-    optimizer: Annotated[str | None, _fixed("--optimizer")] = None,
-    batch: Annotated[int | None, _fixed("--batch")] = None,
+    optimizer: Annotated[str | None, _fixed("--optimizer", "The inner optimizer.")] = None,
+    batch: Annotated[int | None, _fixed("--batch", BATCH)] = None,
     inner_steps: Annotated[int | None, _fixed("--inner-steps -H")] = None,
     fragments: Annotated[int | None, _fixed("--fragments")] = None,
     overlap: Annotated[int | None, _fixed("--overlap")] = None,
     codec: Annotated[str | None, _fixed("--codec", "The compression of updates. lowrank cannot be planned.")] = None,
-    max_group: Annotated[int | None, _fixed("--max-group")] = None,
+    max_group: Annotated[int | None, _fixed("--max-group", MAX_GROUP)] = None,
     stages: Annotated[int | None, _fixed("--stages")] = None,
     output: Annotated[Path | None, option("--output -o", "Write a draft manifest with the settings.", "FILE")] = None,
     data: Annotated[
@@ -222,14 +231,15 @@ def plan(
     tokenizer: TokenizerOption = None,
     val_data: ValDataOption = None,
     helper_rate: Annotated[
-        str | None, _machine("--helper-rate", "The rate of a helper on the relay's server.", "RATE", "--relay-rate")
+        str | None,
+        _machine("--helper-rate", "The rate at which the server averages for the nodes.", "RATE", "--relay-rate"),
     ] = None,
     relayed: Annotated[
-        float | None, _machine("--relayed", "The share of the pairs behind NAT that cannot punch a hole.", "SHARE", "1")
+        float | None, _machine("--relayed", "The share of pairs behind NAT that need the relay.", "SHARE", "1")
     ] = None,
     address: Annotated[
         str | None,
-        typer.Argument(metavar="[ADDRESS]", help="Plan the rest of this live run, from its measured volunteers."),
+        typer.Argument(metavar="[ADDRESS]", help="Plan the rest of this live run."),
     ] = None,
     timeout: QueryTimeoutOption = 20.0,
     days: Annotated[
@@ -239,7 +249,7 @@ def plan(
         ),
     ] = None,
     until: Annotated[
-        str | None, option("--until", "Like --days, with a local date such as 2030-03-01 or 2030-03-01T18:00.", "DATE")
+        str | None, option("--until", "Like --days, with a local date: 2030-03-01[T18:00].", "DATE")
     ] = None,
     open_ports: Annotated[bool, _machine("--open-ports", "Assume that the nodes are not behind NAT.")] = False,
     keep: KeepOption = None,
@@ -250,7 +260,7 @@ def plan(
     lr: LrOption = None,
     expected_hours: ExpectedHoursOption = None,
     attendance: AttendanceOption = None,
-    quorum: Annotated[int | None, _fixed("--quorum")] = None,
+    quorum: Annotated[int | None, _fixed("--quorum", QUORUM)] = None,
     verbose: VerboseOption = False,
     text_field: TextFieldOption = None,
     volunteer_traffic: VolunteerTrafficOption = None,
@@ -260,22 +270,18 @@ def plan(
         bool | None,
         option(
             "--audit/--no-audit",
-            "Let the server's observer check that the members of a new run train.",
+            "Let the server audit a new run.",
             default="if it has the memory",
         ),
     ] = None,
 ) -> int:
     """Predict whether a run will work and how long it will take, and choose its settings.
 
-    The plan has the inner steps, fragments, overlap, codec and stages that reach 95 % utilisation at the least cost in
-    learning, or else reports the bottleneck. Among settings of practically equal loss it takes the fewest bytes, and it
-    keeps the budgets for a month's traffic. The exit code is 7 if the model does not fit the machines.
+    `atoll host` makes the same plan from the same options. It aims for 95 % utilisation at the least cost in learning,
+    or else reports the bottleneck. The exit code is 7 if the model does not fit the machines. A model of --parameters
+    is planned with open ports and no server.
 
-    It is the plan that `atoll host` makes from the same options: the nodes are behind NAT, and the server relays and
-    helps. Only a model of --parameters, which cannot be hosted, is planned with open ports and without a server.
-
-    With the address of a live run, it measures the volunteers instead, and shows what `atoll run tune` would change.
-    With --days or --until, that includes the token budget that meets the deadline.
+    With the address of a live run, it measures the nodes, and shows what `atoll run tune` would change.
 
     Examples:
 

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 WAIT = 60.0
 
 run_app = typer.Typer(
-    help="Change, tune, extend, pause, stop, rewind or upgrade a live run, or audit and ban peers.",
+    help="Change, tune, extend, pause, stop, rewind or upgrade a live run, or audit and ban nodes.",
     no_args_is_help=True,
 )
 
@@ -51,11 +51,13 @@ NewDataOption = Annotated[
 NewValDataOption = Annotated[list[str] | None, _data("--val-data", "New validation data. Repeatable.", "PATH")]
 PeerOption = Annotated[
     list[str] | None,
-    option("--peer", "A bootstrap peer that nodes should use. Repeat it for the whole new list.", "MULTIADDR"),
+    option("--peer", "A server that nodes should use. Repeat it for the whole new list.", "MULTIADDR"),
 ]
 PeersArgument = Annotated[
     list[str],
-    typer.Argument(metavar="PEER", help="A peer's name, its id, or at least six characters from either end of it."),
+    typer.Argument(
+        metavar="PEER", help="A node's name or peer id, or at least six characters from either end of the id."
+    ),
 ]
 YesOption = Annotated[bool, option("--yes -y", "Do not ask for confirmation.")]
 DryRunOption = Annotated[bool, option("--dry-run", "Show what would change, and sign nothing.")]
@@ -200,9 +202,9 @@ def set_settings(
 ) -> int:
     """Change the settings or the data of a run.
 
-    The model, the tokenizer, the owner and the division into fragments and stages cannot change. Lease sizes, the
-    weight cap and data hashes are derived again. A paused run stays paused, and a server that tunes the run keeps what
-    you set. The exit code is 1 if you decline, 2 or 3 if a value or KEYFILE is refused, and 4 if no peer answers.
+    The model, tokenizer, owner's key, fragments and stages cannot change. A paused run stays paused, and automatic
+    tuning keeps what you set. The exit code is 1 if you decline, 2 or 3 if a value or the key is refused, and 4 if
+    nobody answers.
 
     Examples:
 
@@ -238,9 +240,8 @@ def upgrade(
 ) -> int:
     """Continue a run of an earlier atoll under the rules of this one.
 
-    It keeps its address, weights, progress, credits, tickets and bans. The preview says whether the samples go on or
-    begin again. Update the servers first. `atoll host` does this by itself if it has the owner's key, and so do
-    `atoll run extend` and `atoll run resume`. For a run that is up to date, the exit code is 0.
+    It keeps its address, weights, progress, credits, invitations and bans. Update the servers first. `atoll run
+    extend`, `atoll run resume`, and `atoll host` with the owner's key do this by themselves.
 
     Examples:
 
@@ -282,9 +283,8 @@ def tune(
 ) -> int:
     """Measure a run, and propose the settings with which it learns fastest.
 
-    It may change the codec, the overlap, the length of the rounds and the number of seats, and it reports what only the
-    server can fix. If nothing is worth changing, or the run has too few rounds to be measured, it says so and exits
-    with code 0, so it can run every hour.
+    It may change the codec, overlap, round length and group size. If nothing is worth changing, or the run is too young
+    to measure, it exits with code 0, so it can run every hour.
 
     Examples:
 
@@ -326,9 +326,8 @@ def auto_tune(
 ) -> int:
     """Give, renew or withdraw the server's permission to tune the run.
 
-    With it, `atoll host` applies what `atoll run tune` would propose, within bounds that the nodes check. A run of
-    `atoll host` has it from the start if it pre-trains, or has --days, --until or --auto-tune. Withdrawing it does not
-    need the server's help. If a server without it has paused the run, --off ends that server's power to pause.
+    With it, `atoll host` applies what `atoll run tune` would propose, within bounds that the nodes check. --off needs
+    no help from the server. If a server that may not tune has paused the run, --off ends its power to pause.
 
     Examples:
 
@@ -359,7 +358,7 @@ def audit(
     off: Annotated[bool, option("--off", "Let nobody audit.")] = False,
     remove: Annotated[
         bool | None,
-        option("--remove/--no-remove", "Remove members that keep failing, or only flag them.", default="unchanged"),
+        option("--remove/--no-remove", "Remove nodes that keep failing, or only flag them.", default="unchanged"),
     ] = None,
     yes: YesOption = False,
     dry_run: DryRunOption = False,
@@ -367,11 +366,10 @@ def audit(
     wait: WaitOption = WAIT,
     timeout: QueryTimeoutOption = 20.0,
 ) -> int:
-    """Show or change who checks that the members train, and whether those that fail are removed.
+    """Show or change who audits the nodes, and whether those that fail are removed.
 
-    The auditor looks for a few of each member's samples in its update. It can flag any member, so choose a machine
-    that you trust. --off and --no-remove do not need the server's help. Without an option, the command shows the
-    state, which needs no key in an open run.
+    The auditor can flag any node, so choose a machine that you trust. --off and --no-remove need no help from the
+    server. Showing the state needs no key in an open run.
 
     Examples:
 
@@ -416,8 +414,7 @@ def extend(
 ) -> int:
     """Make a run longer, also after its end.
 
-    The learning rate and its schedule become those of a run that was planned that long. The preview reports the tickets
-    and the server's permission that would expire before the new end.
+    The learning rate and its schedule become those of a run that was planned that long.
 
     Examples:
 
@@ -525,8 +522,8 @@ def rewind(
 ) -> int:
     """Continue a run from an earlier outer step, and abandon the later ones.
 
-    The current settings stay unless you change them. The samples that were already handed out are skipped. If no peer
-    can serve the state of that step, the error lists the steps that can be restored.
+    The current settings stay unless you change them, and samples that were already handed out are skipped. If that step
+    is gone, the error lists those that can be restored.
 
     Examples:
 
@@ -553,11 +550,10 @@ def ban(
     timeout: QueryTimeoutOption = 20.0,
     close: Annotated[bool, option("--close", "Let their invitations admit nobody new. Other users stay.")] = False,
 ) -> int:
-    """Remove peers from a run, with or without tickets. Their nodes exit with code 4.
+    """Remove nodes from a run. They exit with code 4.
 
-    Their past work stays in the model until you rewind, and the command reports the step for that. A ban outlasts
-    rewinds and other changes. It applies to an identity: whoever can join an open run, or use an invitation again, can
-    return under a new one.
+    Their past work stays in the model unless you rewind. A ban outlasts rewinds, but applies to one identity: whoever
+    can join an open run, or use an invitation again, can return under a new one.
 
     Examples:
 
@@ -582,7 +578,7 @@ def unban(
     wait: WaitOption = WAIT,
     timeout: QueryTimeoutOption = 20.0,
 ) -> int:
-    """Let banned peers join again, and pardon members that have failed their audits.
+    """Let banned nodes join again, and pardon those that have failed their audits.
 
     Examples:
 
@@ -596,7 +592,7 @@ def unban(
 
 @run_app.command()
 def bans(address: AddressArgument, json: JsonOption = False, timeout: QueryTimeoutOption = 20.0) -> int:
-    """List the banned peers of a run, and the members that have failed their audits. This needs no key.
+    """List the banned nodes, and those that have failed their audits. This needs no key.
 
     Examples:
 

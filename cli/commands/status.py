@@ -30,23 +30,21 @@ def status(
         float | None,
         option(
             "--max-age",
-            "With --state: exit with 0 only if a commit has averaged the node's work this recently.",
+            "With --state: exit with 0 only if a round has averaged the node's work this recently.",
             "SECONDS",
             min=0,
         ),
     ] = None,
     verbose: DetailsOption = False,
 ) -> int:
-    """Show a run's peers and progress, or check one node's health.
+    """Show a run's nodes and progress, or check one node's health.
 
-    With an address, the command queries the run's DHT and neither stores nor trains anything. The exit code is 4 if
-    no peer answers. Without an address or --state, it shows the nodes in this machine's default state folders, or
-    else the run that `atoll host` serves from its default one.
+    The exit code is 4 if nobody in the run answers. Without an address or --state, it shows this machine's nodes, or
+    else the run of its `atoll host`, if they use default state folders.
 
-    With --state and --max-age, it is a health check for containers and reads only that node's event log. The exit
-    code is 0 if a commit has averaged the node's work within that time, and otherwise 1. It is also 1 if its
-    training has diverged, or if it has made only single-peer commits for longer than that while other peers are
-    present. After the run has ended, it is 0 as long as the node is alive.
+    With --state and --max-age, it is a health check. The exit code is 0 if a round has averaged the node's work within
+    that time, or if the run has ended and the node is alive. Otherwise it is 1, as it is if the node has diverged, or
+    has averaged alone for that long while others are present.
 
     Examples:
 

@@ -24,7 +24,7 @@ from atoll.cli.options.model_options import (
     TokensOption,
 )
 from atoll.cli.options.option import JsonOption, option
-from atoll.cli.options.setting_options import TRAINING, LrOption, SetOption, setting
+from atoll.cli.options.setting_options import BATCH, TRAINING, LrOption, SetOption, setting
 from atoll.cli.options.stage_options import ActivationsOption, BottleneckOption, StagesOption
 from atoll.cli.options.watch_options import DetailsOption, SwarmHttpOption, TensorboardOption, WandbOption
 from atoll.protocol.base.errors import UsageError
@@ -73,7 +73,9 @@ def swarm(
     lora: LoraOption = None,
     base_dtype: BaseDtypeOption = None,
     tokens: TokensOption = None,
-    batch: Annotated[int | None, setting("--batch", "", TRAINING, "4, or 2 for a large model on CPUs", min=1)] = None,
+    batch: Annotated[
+        int | None, setting("--batch", BATCH, TRAINING, "4, or 2 for a large model on CPUs", min=1)
+    ] = None,
     lr: LrOption = None,
     inner_steps: Annotated[
         int | None, setting("--inner-steps -H", "", TRAINING, "50, or fewer for a slow model", min=1)
@@ -94,14 +96,13 @@ def swarm(
     verbose: DetailsOption = False,
     rehearse: RehearseOption = None,
 ) -> int:
-    """Run a whole swarm on this machine: a bootstrap peer, several nodes and an observer.
+    """Run a whole swarm on this machine: a server and several nodes.
 
-    These are the same processes as in a real run, listening on 127.0.0.1. The swarm shows its progress and the command
-    that adds a node from another terminal. At the end it prints a summary and writes loss.png, sample.txt, report.json
-    and the final checkpoint. Ctrl-C stops everything within ten seconds.
+    These are the processes of a real run, on 127.0.0.1. At the end, the swarm writes loss.png, sample.txt, report.json
+    and the final checkpoint.
 
-    By default it trains on at least 1.2M tokens, which is enough to beat a trigram model. With another model, data or
-    settings, it aims for four minutes. A manifest has its own length.
+    By default it trains on at least 1.2M tokens. With another model, data or settings, it aims for four minutes. A
+    manifest has its own length.
 
     Examples:
 

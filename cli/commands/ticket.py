@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 DEFAULT_KEY = Path("owner.key")
 
-ticket_app = typer.Typer(help="Invite volunteers to a run that admits peers by ticket.", no_args_is_help=True)
+ticket_app = typer.Typer(help="Make, list and revoke invitations.", no_args_is_help=True)
 
 
 def parse_duration(text: str) -> float:
@@ -77,7 +77,7 @@ def issue(
             default="until well after the run's predicted end, or else 1y",
         ),
     ] = None,
-    label: Annotated[str, option("--label", "A note on whom it is for. The run's peers can read it.")] = "",
+    label: Annotated[str, option("--label", "A note on whom it is for. The run's nodes can read it.")] = "",
     json: JsonOption = False,
     timeout: TimeoutOption = 20.0,
     speed: Annotated[
@@ -88,11 +88,10 @@ def issue(
         bool, option("--public", "Make the invitation that the page publishes where strangers earn admission.")
     ] = False,
 ) -> int:
-    """Issue a ticket, and print the invitation with which a volunteer joins.
+    """Print a new invitation, with which a volunteer joins.
 
-    The invitation is the only thing on standard output. It works wherever a run address does. It contains a secret
-    that is stored nowhere, so send it privately. The exit code is 2 if KEYFILE is not the owner's key, and 4 if no
-    bootstrap peer answers.
+    It is the only thing on standard output, and works wherever a run address does. It contains a secret that is stored
+    nowhere, so send it privately. The exit code is 2 if the key is wrong, and 4 if no server answers.
 
     Examples:
 
@@ -140,7 +139,7 @@ def issue(
 def list_tickets(
     address: AddressArgument, key: KeyOption = DEFAULT_KEY, json: JsonOption = False, timeout: TimeoutOption = 20.0
 ) -> int:
-    """List a run's tickets with their state and the peers that have used them.
+    """List a run's invitations, and the nodes that have used them.
 
     Examples:
 
@@ -185,14 +184,14 @@ def revoke(
         str,
         typer.Argument(
             metavar="TICKET",
-            help="The ticket's id or its first digits, its label, or the name or id of a peer that has used it.",
+            help="The invitation's id or its first digits, its label, or the name or id of a node that has used it.",
         ),
     ],
     key: KeyOption = DEFAULT_KEY,
     json: JsonOption = False,
     timeout: TimeoutOption = 20.0,
 ) -> int:
-    """Revoke a ticket, which removes all its peers from the run. What they have contributed stays.
+    """Revoke an invitation, which removes all its nodes from the run. What they have contributed stays.
 
     A revocation cannot be undone, but a node can return with a new invitation and its old state folder.
 
@@ -218,10 +217,8 @@ def new_link(
 ) -> int:
     """Replace the run's private link, and print the new one for each of its servers.
 
-    The nodes that came by the old link leave the run, because a stranger may be among them. What they have contributed
-    stays, and each returns when it is started with the new link. Those with a personal invitation stay.
-
-    A run with tickets whose link only opened the page gets one that also admits nodes.
+    Nodes that came by the old link leave the run, and their work stays. Each can return with the new link. Those with a
+    personal invitation stay. The new link admits nodes, even if the old one only opened the page.
 
     Examples:
 

@@ -17,24 +17,23 @@ def verify(
     ctx: typer.Context,
     source: Annotated[
         str,
-        typer.Argument(metavar="SOURCE", help="A URL, address or @FILE, or the state folder of an archive or a node."),
+        typer.Argument(metavar="SOURCE", help="A URL, address or @FILE, or the state folder of a server or a node."),
     ],
     no_replay: Annotated[
-        bool, option("--no-replay", "Check only the commits, and read no averages or checkpoints.")
+        bool, option("--no-replay", "Check only the signed rounds, and read no averages or checkpoints.")
     ] = False,
     complete: Annotated[
-        bool, option("--complete", "Exit with code 10 unless every commit from the first was checked.")
+        bool, option("--complete", "Exit with code 10 unless every round from the first was checked.")
     ] = False,
     state: ReaderStateOption = None,
     timeout: TimeoutOption = 30.0,
     json: JsonOption = False,
 ) -> int:
-    """Check a run's signatures from the first commit, replay its averages, and print the tokens of each contributor.
+    """Check a run's signed rounds, replay their averages, and print the tokens of each contributor.
 
-    The report says which commits were checked and which could be replayed. An archive has the whole chain, and a node
-    only its latest commits. The chain must contain the newest anchor, and is incomplete if a peer has a later commit.
-    Stored proofs of lies are checked and listed. A folder is not changed, and may be in use. The exit code is 0 if all
-    that is stored is valid, 9 if something is not, 4 if no peer answers, and 6 if SOURCE is no state folder.
+    A server has the whole history, and a node only its latest rounds. A folder is not changed, and may be in use. The
+    exit code is 0 if all that is stored is valid, 9 if something is not, 4 if nobody answers, and 6 if SOURCE is no
+    state folder.
 
     Examples:
 

@@ -37,7 +37,7 @@ DeviceOption = Annotated[
     str,
     device_option(
         "--device",
-        "auto, cpu, mps, cuda or cuda:N. auto takes the GPU with most free memory.",
+        "cpu, mps, cuda, cuda:N, or auto for the GPU with most free memory.",
         "NAME",
         callback=_device,
     ),
@@ -47,7 +47,7 @@ OffloadOption = Annotated[
     device_option("--offload", "Keep the run's state on disk or in RAM (none). auto uses the disk if RAM is short."),
 ]
 EncodeOption = Annotated[
-    Encode, device_option("--encode", "Where to encode contributions, with equal results. auto prefers a CUDA device.")
+    Encode, device_option("--encode", "Where to compress updates, with equal results. auto prefers a CUDA device.")
 ]
 ThreadsOption = Annotated[int, device_option("--threads", "CPU threads; 0 chooses automatically.", min=0, max=1024)]
 DataOption = Annotated[
@@ -70,7 +70,7 @@ ReaderStateOption = Annotated[
     Path | None,
     option(
         "--state",
-        "With an address: keep the peer identity and any download here. A run that admits only listed peers needs it.",
+        "With an address: keep the identity and downloads here. A run with an access list needs it.",
         "DIR",
         default="a temporary folder",
     ),

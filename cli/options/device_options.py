@@ -19,7 +19,7 @@ CompileOption = Annotated[
     bool | None,
     device_option(
         "--compile/--no-compile",
-        "Use torch.compile. If that fails, the node says why and trains without it.",
+        "Use torch.compile, if it works.",
         default="on a GPU where it pays",
     ),
 ]

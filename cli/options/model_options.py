@@ -43,29 +43,32 @@ TokenizerOption = Annotated[
         "A Hugging Face tokenizer, or `bytes`.",
         "NAME|DIR",
         group=MODEL,
-        default="the model's own, or bytes; `plan` and `host` give presets from 60m SmolLM2's, or learn one",
+        default="the model's, or bytes; `plan` and `host` give presets from 60m SmolLM2's, or learn one",
         callback=read_model,
     ),
 ]
-ContextOption = Annotated[int | None, setting("--context", group=MODEL, default="depends on the model")]
+ContextOption = Annotated[
+    int | None, setting("--context", "The tokens in a sequence.", MODEL, default="depends on the model")
+]
 LoraOption = Annotated[
     int | None, option("--lora", "Train only LoRA adapters of this rank.", "RANK", group=MODEL, min=1, max=1024)
 ]
-BaseDtypeOption = Annotated[str | None, setting("--base-dtype", group=MODEL)]
+BaseDtypeOption = Annotated[
+    str | None,
+    setting("--base-dtype", "The type of LoRA's frozen weights; nf4 is QLoRA.", MODEL, "each node's precision"),
+]
 TokensOption = Annotated[
     int | None,
     option(
         "--tokens", "The tokens of all nodes together, such as 50M. Replaces --rounds.", "COUNT", parser=parse_count
     ),
 ]
-EpochsOption = Annotated[
-    float | None, option("--epochs", "Passes over the data, such as 3 or 0.5. Replaces --tokens.", "NUMBER")
-]
+EpochsOption = Annotated[float | None, option("--epochs", "Passes over the data, instead of --tokens.", "NUMBER")]
 RehearseOption = Annotated[
     str | None,
     option(
         "--rehearse",
-        "The share of ordinary conversations on which a chat model with --lora stays as it was, or 0.",
+        "The share of ordinary conversations that keep a chat model with --lora as it was, or 0.",
         "SHARE",
         group=MODEL,
         default="10% for a chat model on up to 2,500 examples, and less on more",

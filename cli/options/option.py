@@ -42,16 +42,16 @@ def option(
 network_option = partial(option, env=True, group="Network")
 monitoring_option = partial(option, env=True, group="Monitoring")
 
-JsonOption = Annotated[bool, option("--json", "Print one JSON object on standard output, for scripts.")]
+JsonOption = Annotated[bool, option("--json", "Print one JSON object, for scripts.")]
 StateOption = Annotated[
     Path | None,
-    option("--state", "The peer's state folder.", "DIR", env=True, default="one per run in ~/.local/state/atoll"),
+    option("--state", "The state folder.", "DIR", env=True, default="one per run in ~/.local/state/atoll"),
 ]
 ListenOption = Annotated[
     list[str] | None,
     network_option(
         "--listen",
-        "Where to accept peers, such as 31337. Also 0.0.0.0:31337, [::]:31337 or a multiaddress; repeatable.",
+        "Where to accept connections, such as 31337. Also [::]:31337 or a multiaddress; repeatable.",
         "[IP:]PORT",
         default="any free port",
     ),
@@ -60,9 +60,7 @@ AnnounceOption = Annotated[
     list[str] | None,
     network_option("--announce", "Where others reach this machine. Also a multiaddress; repeatable.", "HOST:PORT"),
 ]
-UpnpOption = Annotated[
-    bool, network_option("--upnp/--no-upnp", "Ask the home router to forward ports while this runs.")
-]
+UpnpOption = Annotated[bool, network_option("--upnp/--no-upnp", "Ask the router to forward ports.")]
 MaxUploadOption = Annotated[
     str | None, network_option("--max-upload", "The most to send, such as 20Mbit or 2.5MB/s.", "RATE", default="no cap")
 ]
@@ -77,10 +75,8 @@ HttpOption = Annotated[
 ]
 
 page_option = partial(option, env=True, group="Web page")
-DescriptionOption = Annotated[str | None, page_option("--description", "What the run is for, for visitors.", "TEXT")]
-ContactOption = Annotated[
-    str | None, page_option("--contact", "How to reach the organiser, such as a URL or an email address.", "TEXT")
-]
+DescriptionOption = Annotated[str | None, page_option("--description", "What the run is for.", "TEXT")]
+ContactOption = Annotated[str | None, page_option("--contact", "A URL or email address.", "TEXT")]
 HardwareOption = Annotated[
     str | None, page_option("--hardware", "What a node needs, such as 'a GPU with 12 GB'.", "TEXT", default="estimated")
 ]
@@ -88,12 +84,12 @@ InstallOption = Annotated[
     str | None,
     page_option(
         "--install",
-        "The git URL or archive from which volunteers install atoll.",
+        "The git URL or archive that volunteers install.",
         "URL",
-        default="the one that this copy came from",
+        default="this copy's origin",
     ),
 ]
 InvitationOption = Annotated[
     str | None,
-    page_option("--invitation", "In a run with tickets: publish this invitation to every visitor.", "INVITATION"),
+    page_option("--invitation", "Show it to every visitor.", "INVITATION"),
 ]

@@ -15,6 +15,9 @@ from atoll.organiser.drafts.flags import FLAG_OF, FLAGS
 
 TRAINING = "Training"
 ROUNDS = "Rounds"
+BATCH = "The sequences in one node's inner step."
+QUORUM = "The fewest nodes in a round."
+MAX_GROUP = "The most nodes in a round. Others stand by or take turns."
 
 
 def setting(names: str, help: str = "", group: str | None = None, default: str | None = None, **limits: Any) -> Any:
@@ -42,18 +45,17 @@ def describe(parameter: Any) -> None:
 
 SetOption = Annotated[
     list[str] | None,
-    option("--set", "Set any manifest field, such as round.quorum=3. Repeatable.", "TABLE.KEY=VALUE"),
+    option("--set", "Set a manifest field, as in round.quorum=3. Repeatable.", "TABLE.KEY=VALUE"),
 ]
 LrOption = Annotated[
     float | None,
-    option("--lr", "The optimizer's peak learning rate.", group=TRAINING, default="depends on what is trained"),
+    option("--lr", "The peak learning rate.", group=TRAINING, default="depends on the run"),
 ]
 ForceOption = Annotated[bool, option("--force", "Overwrite the file of --output.")]
 AdmitOption = Annotated[
     str | None,
     setting(
         "--admit",
-        "Who may join: those with the private link, those with a personal ticket, strangers who have earned it, or "
-        "with open anybody.",
+        "Who may join: anybody, listed peer ids, invited nodes, also strangers who earn it, or holders of the link.",
     ),
 ]

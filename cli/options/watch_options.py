@@ -13,11 +13,9 @@ SwarmHttpOption = Annotated[
         "--http", "Where to serve the web page, or 'off'.", "[HOST:]PORT", default="a free port on 127.0.0.1"
     ),
 ]
-DetailsOption = Annotated[bool, monitoring_option("--verbose", "Also show the details of rounds and peers.")]
-TensorboardOption = Annotated[
-    Path | None, monitoring_option("--tensorboard", "Write losses and throughput here for TensorBoard.", "DIR")
-]
+DetailsOption = Annotated[bool, monitoring_option("--verbose", "Also show the details of rounds and nodes.")]
+TensorboardOption = Annotated[Path | None, monitoring_option("--tensorboard", "Write TensorBoard logs here.", "DIR")]
 WandbOption = Annotated[
     str | None,
-    monitoring_option("--wandb", "Log to this Weights & Biases project. Needs the wandb package.", "PROJECT"),
+    monitoring_option("--wandb", "Log to Weights & Biases. Needs wandb.", "PROJECT"),
 ]

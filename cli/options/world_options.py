@@ -24,12 +24,12 @@ ProcessesOption = Annotated[
     int, _option("--processes", "With --device cpu: the processes that stand for GPUs.", min=1, max=MAX_PROCESSES)
 ]
 NnodesOption = Annotated[
-    str, _option("--nnodes", "The number of your machines that train together as one peer.", "N|MIN:MAX")
+    str, _option("--nnodes", "The number of your machines that train together as one node.", "N|MIN:MAX")
 ]
 NodeRankOption = Annotated[
     int | None,
     _option(
-        "--node-rank", "This machine's number, from 0. Machine 0 runs the peer, and the others only train.", "K", min=0
+        "--node-rank", "This machine's number, from 0. Machine 0 joins the run, and the others only train.", "K", min=0
     ),
 ]
 RdzvEndpointOption = Annotated[

@@ -77,17 +77,17 @@ class DataConfig(Table):
     path: str | None = None
     """The organiser's folder or file, or hf://NAME; | separates several. Signing replaces a local path by an alias."""
     files: str | None = Field(default=None, pattern=r"^[0-9a-f]{64}$")
-    """The hash of the list of files and their hashes. Signing computes it."""
+    """The hash that pins the files. Signing computes it."""
     python: str | None = None
-    """The Python version whose standard library was pinned. It is only used to explain a mismatch."""
+    """The Python version of ``stdlib``, for messages."""
     count: int | None = Field(default=None, ge=0)
-    """The number of pinned files. It is only used in messages."""
+    """The number of files, for messages."""
     epoch_units: int | None = Field(default=None, ge=0, le=1 << 53)
-    """The sequences in an epoch, with which each node gets its own shards. Signing computes it unless it is 0."""
+    """The sequences in an epoch, which give each node its own shards. Signing computes it unless it is 0."""
     unit: Literal["sequence"] = "sequence"
-    """What one sample unit of a lease stands for."""
+    """What one sample is."""
     val_path: str | None = None
-    """The validation data, written like ``path``. By default, validation files are recognised by their names."""
+    """The validation data, written like ``path``. By default it is found by file name."""
     val_tokens: int | None = Field(default=None, ge=2, le=1 << 24)
     """The most tokens in the validation set. The default is 8192, or 65536 with the byte tokenizer."""
     text_field: str | None = None
@@ -95,42 +95,38 @@ class DataConfig(Table):
     revision: str | None = Field(default=None, pattern=REVISION)
     """The commit of the Hub data set. Signing fills it in."""
     tokens_per_byte: float | None = Field(default=None, gt=0, le=100)
-    """The expected tokens for each byte of a Hub file. By default it is estimated from the file format."""
+    """The tokens per byte of a Hub file. By default it is estimated."""
     columns: str | None = None
-    """The role of each column, as in prompt=question,completion=answer. By default the usual names are recognised."""
+    """The role of each column, as in prompt=question,completion=answer. Usual names are detected."""
     loss_on: Literal["answers", "all"] | None = None
-    """Which tokens of an example are trained: those of its ``answers`` (the default), or ``all``."""
+    """Which tokens of an example are trained. The default is ``answers``."""
     chat_template: str | None = Field(default=None, min_length=1, max_length=MAX_TEMPLATE)
-    """A Jinja chat template that replaces the tokenizer's. Signing turns a file's or a model's name into the text."""
+    """A Jinja chat template that replaces the tokenizer's. A draft may name a file or a model."""
     packing: Literal["best-fit", "single"] | None = None
     """How examples fill sequences: several by ``best-fit``, or ``single`` for a model that cannot isolate them."""
     overlong: Literal["truncate", "drop"] | None = None
-    """What happens to an example that is longer than the context: ``truncate`` (the default) or ``drop``."""
+    """What happens to an example longer than the context. The default is ``truncate``."""
 
     mix_mb: int | None = Field(default=None, ge=1, le=1_000_000)
-    """The most megabytes of a source's files that a node mixes at once. The default is 1000. A new run lowers it
-    if its sources or epochs would otherwise cost too much disk space or traffic."""
+    """The megabytes of a source that a node mixes at once: 1000, unless a new run needs less."""
     scripts: bool | None = None
-    """Whether source code is trained on also where there are tables beside it, or on the Hub. With it, HTML is source
-    code, and is not converted to its visible text."""
+    """Train on source code even beside tables or on the Hub, and treat HTML as source code."""
     weights: str | None = None
     """The share of the tokens for each source in ``path``, as in 55,20,25. By default the paths are one data set."""
     positions: str | None = Field(default=None, pattern=rf"^{_POSITION}(\|{_POSITION})*$")
-    """The sequences of each source that earlier phases have not used. ``atoll run`` writes it."""
+    """The sequences of each source that were unused at the last change. ``atoll run`` writes it."""
     rehearsal: float | None = Field(default=None, gt=0, le=MAX_REHEARSAL)
-    """The share of the trained rows that are ordinary conversations, on which a chat model with LoRA is kept close to
-    its base. They come with atoll, and do not count towards the budget."""
+    """The share of ordinary conversations that keep a chat model with LoRA close to its base. They do not count towards
+    the budget."""
     hold_out: bool | None = None
-    """Whether the data that is chosen for validation is kept out of training, which is the default. With false, all
-    is trained, and the validation loss shows only how well the model knows it."""
+    """Whether validation data is kept out of training, as it is by default."""
     fill: float | None = Field(default=None, gt=0, le=1)
-    """The share of the budget's tokens that is not padding. Signing renews it. It is only used to show real tokens."""
+    """The share of the budget's tokens that is not padding, for display. Signing computes it."""
     system_prompt: str | None = Field(default=None, max_length=MAX_SYSTEM_PROMPT)
-    """The system prompt with which all conversations begin, for exports and ``atoll generate --chat``. Signing finds
-    it, unless it is given or empty, or strangers could read it but not the data. It does not change what is trained."""
+    """The data's system prompt, for exports and chats only. Signing finds it, unless it is set or would reveal private
+    data."""
     too_small: bool | None = None
-    """Whether a source can spare no validation data, so that this is trained too. Signing computes it. It is only
-    used in the model card."""
+    """Whether a source is too small to hold out validation data, for the model card. Signing computes it."""
 
     @field_validator("columns")
     @classmethod

@@ -40,7 +40,7 @@ class StagesSection(Section):
         default=1, ge=1, le=MAX_STAGES, description="number of pipeline stages; 1 is a whole model"
     )
     activations: Annotated[Activations, Written()] = Field(
-        default="int8", description='how activations and their gradients travel: "int8", "bfloat16" or "float32"'
+        default="int8", description="how activations and their gradients travel"
     )
     micro_batch: Annotated[int, Written()] = Field(
         default=1, ge=1, le=1 << 16, description="sequences that travel through a lane together"

@@ -33,7 +33,7 @@ def test_a_reader_finds_each_option_of_each_command_once_and_no_others():
         found = [cells for cells, _ in rows_of(sections[name])]
         for group, flags in re.findall(r"(?m)^- \[(.+?)\]\(.+?\): (.+)$", sections[name]):
             for cells, users in rows_of(sections[group]):
-                is_named = any(f"`{flag}`" in flags for flag in re.findall(r"--[\w-]+", cells[0]))
+                is_named = any(f"`{flag}`" in flags for flag in re.findall(r"--[\w-]+|(?<=^`)ADDRESS", cells[0]))
                 if is_named and (not users or name.removeprefix("atoll ") in users.split(", ")):
                     found.append(cells)
         rows = [parameter_row(command, parameter) for parameter in command.params if not parameter.hidden]

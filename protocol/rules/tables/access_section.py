@@ -18,9 +18,10 @@ class AccessSection(Section):
     """The ``[access]`` table: who may take part."""
 
     admit: Literal["open", "list", "ticket", "earned"] = Field(
-        description='"open" admits any peer, "list" only those listed, "ticket" those invited with `atoll ticket`, '
-        '"earned" also strangers, a few at a time, as they pass audits; in a draft, "link" is "ticket" with a private '
-        "link"
+        description=(
+            '"open" admits anybody, "list" those listed, "ticket" those invited, "earned" also strangers who pass '
+            'audits; in a draft, "link" is "ticket" with a private link'
+        )
     )
     peers: Annotated[Strings, BelongsTo("access.admit")] = Field(
         max_length=MAX_PEERS, description='peer ids to admit with admit = "list"'

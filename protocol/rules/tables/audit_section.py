@@ -16,16 +16,13 @@ class AuditSection(Section):
     auditor: str = Field(
         default="",
         max_length=128,
-        description="peer id of the node or observer that checks the members' work; `atoll run audit` sets it",
+        description="peer id of the node or observer that audits; `atoll run audit` sets it",
     )
-    remove: bool = Field(
-        default=False, description="whether members that keep failing their audits are removed from the run"
-    )
+    remove: bool = Field(default=False, description="remove nodes that keep failing their audits")
     pardoned: Strings = Field(
         default=(),
         max_length=MAX_PEERS,
-        description="entries PEER@PHASE, each of which voids a peer's failures before that phase; "
-        "`atoll run unban` adds them",
+        description="PEER@N voids a node's failed audits before change N; `atoll run unban` adds them",
     )
 
     @field_validator("auditor")

@@ -19,8 +19,10 @@ class BudgetSection(Section):
     )
     by: Annotated[Literal["steps", "tokens"], BelongsTo("round.by")] = Field(
         default="steps",
-        description='what ends the run: "steps", after budget.rounds rounds, or "tokens", after budget.rounds times '
-        "round.every counted tokens, so that longer rounds mean fewer rounds",
+        description=(
+            'the run ends after budget.rounds rounds ("steps"), or after budget.rounds times round.every counted '
+            '"tokens"'
+        ),
     )
 
     @model_serializer(mode="wrap")

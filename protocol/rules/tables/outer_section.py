@@ -15,8 +15,10 @@ class OuterSection(Section):
     """The ``[outer]`` table: the outer optimizer (DiLoCo, arXiv:2311.08105)."""
 
     optimizer: Literal["nesterov", "delayed-nesterov", "sgd"] = Field(
-        description='"nesterov"; "delayed-nesterov" (arXiv 2401.09135) if each round includes only a few of the '
-        'peers; or "sgd" without momentum, as published for sparse contributions (arXiv 2508.15706, with lr 1)'
+        description=(
+            '"delayed-nesterov" suits rounds with only a few of the nodes; "sgd" has no momentum, and is published '
+            "for sparse updates with lr 1"
+        )
     )
     lr: float = Field(gt=0, le=10, description="outer learning rate")
     momentum: float = Field(ge=0, lt=1, description='outer momentum; 0 with "sgd"')
@@ -25,8 +27,10 @@ class OuterSection(Section):
     )
     group_scaling: Annotated[bool, NewRuns(True)] = Field(
         default=False,
-        description="scale each outer step by its group's share of the swarm's tokens, so that more than "
-        "round.max_group nodes can train",
+        description=(
+            "scale each outer step by its group's share of all tokens, so that more than round.max_group nodes can "
+            "train"
+        ),
     )
 
     @model_validator(mode="after")

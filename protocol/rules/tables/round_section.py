@@ -27,21 +27,22 @@ def rounds_in_flight(overlap: int, fragments: int, inner_steps: int) -> int:
 class RoundSection(Section):
     """The ``[round]`` table: how long a round is and who takes part."""
 
-    inner_steps: int = Field(ge=1, le=10**6, description="inner steps between two outer steps (H in the DiLoCo paper)")
+    inner_steps: int = Field(ge=1, le=10**6, description="inner steps between two outer steps (DiLoCo's H)")
     fragments: Annotated[int, Fixed(), Written()] = Field(
         default=1,
         ge=1,
-        description="number of model fragments, averaged in turn, each once per inner_steps; 1 is the whole model",
+        description="parts of the model that are averaged in turn, each once per inner_steps",
     )
     packing: Annotated[Literal["balanced", "strided"], Fixed(), Written()] = Field(
         default="balanced",
-        description='how to form fragments: "balanced" groups tensors into equal sizes; "strided" assigns layers '
-        "round-robin",
+        description='"balanced" makes fragments of equal size; "strided" assigns layers round-robin',
     )
     by: By = Field(
         default="steps",
-        description='what starts a round: "steps" (a quorum has done inner_steps), "tokens" (all peers together have '
-        '`every` unaveraged tokens) or "time" (`every` seconds after the last outer step)',
+        description=(
+            'what starts a round: "steps" (a quorum has done inner_steps), "tokens" (the nodes together have `every` '
+            'unaveraged tokens) or "time" (`every` seconds after the last outer step)'
+        ),
     )
     every: Annotated[float, BelongsTo("round.by")] = Field(
         default=0,
@@ -65,26 +66,31 @@ class RoundSection(Section):
     quorum: int = Field(
         ge=1,
         le=MAX_MEMBERS,
-        description="fewest members of a round; with robust, and a quorum of 3 or "
-        "more or at least 4 planned nodes, it is also the fewest votes and full contributions",
+        description=(
+            "fewest nodes in a round; with robust, also the fewest votes and full updates, if it is 3 or more or 4 or "
+            "more nodes are planned"
+        ),
     )
     max_group: int = Field(
         ge=1,
         le=MAX_MEMBERS,
-        description="maximum peers in a round; more stand by, or without round.nodes take turns, which needs "
-        "outer.group_scaling",
+        description=(
+            "most nodes in a round; more stand by, or take turns if round.nodes is 0, which needs outer.group_scaling"
+        ),
     )
     silence: Annotated[float, SECONDS] = Field(
-        ge=0.1, le=120, description="failure timeout: seconds of silence after which a peer counts as failed"
+        ge=0.1, le=120, description="seconds of silence after which a node counts as failed"
     )
     grace: Annotated[float, BelongsTo("round.by")] = Field(
-        ge=0, le=1, description="how long to wait for late peers, as a fraction of the inner steps' duration"
+        ge=0, le=1, description="how long to wait for late nodes, as a fraction of the inner steps' duration"
     )
     overlap: int = Field(
         ge=0,
         le=10**6,
-        description="inner steps that a peer may train while its round is in flight; 0 disables it, and with a token "
-        "budget and no stages, inner_steps / fragments means no limit",
+        description=(
+            "inner steps that a node may take during averaging; with a token budget and no stages, inner_steps / "
+            "fragments means no limit"
+        ),
     )
     merge: Literal["carry", "mix", "overwrite", "eager", "delay"] = Field(
         description='how to merge overlapped steps: "carry" keeps them; "eager" and "delay" also change where '
@@ -97,22 +103,19 @@ class RoundSection(Section):
         default=0.5,
         gt=0,
         le=1,
-        description='fraction of a peer\'s own update that merge = "eager" applies before the average arrives',
+        description='fraction of a node\'s own update that merge = "eager" applies before the average arrives',
     )
     average: Literal["mean", "radial"] = Field(
         default="mean",
-        description='how to average contributions: weighted "mean", or "radial", which is the mean norm times the mean '
-        "direction for each tensor (arXiv 2604.21428)",
+        description='weighted "mean", or "radial": each tensor\'s mean norm times its mean direction',
     )
     weights: Weights = Field(
         default="tokens",
-        description='weight of a contribution in the average: "tokens", "tokens2/steps" (tokens squared / inner steps, '
-        'arXiv 2604.21428) or "equal"',
+        description='weight of an update in the average; "tokens2/steps" is tokens squared / inner steps',
     )
     robust: Annotated[bool, NewRuns(True)] = Field(
         default=False,
-        description="limit each peer's influence: cap weights near the median, clip outlying contributions, and check "
-        "the reducers",
+        description="cap weights near the median, clip outlying updates, and check the averaging",
     )
     check: bool = Field(default=False, description="retired; it is implied by robust")
     minority: Annotated[bool, NewRuns(True, needs_robust=True)] = Field(
@@ -123,8 +126,9 @@ class RoundSection(Section):
         default=0,
         ge=0,
         le=MAX_GRANT,
-        description="with robust: a peer's weight and steps count up to this multiple of the median member's, unless "
-        "its ticket grants more",
+        description=(
+            "with robust: a node counts up to this multiple of the median node, unless its invitation grants more"
+        ),
     )
     strict: bool = Field(default=False, description="retired; it is implied by robust")
     pace: Annotated[
@@ -132,29 +136,31 @@ class RoundSection(Section):
         NewRuns("majority"),
     ] = Field(
         default="slowest",
-        description='whose links a round waits for: the "slowest" member\'s, or those of the faster "majority", while '
-        "slower members contribute a rotating share of the chunks",
+        description='whose links a round waits for; with "majority", slower nodes send only part of each update',
     )
     helpers: Annotated[bool, NewRuns(True)] = Field(
-        default=False, description="let peers with fast links reduce for the members without training themselves"
+        default=False, description="let servers and `atoll helper` average for the nodes"
     )
     # The sum of tokens along the chain must fit in 63 bits.
-    weight_cap: Count = Field(le=2**40, description="maximum tokens that one contribution counts for")
+    weight_cap: Count = Field(le=2**40, description="most tokens that one update counts for")
     stale: Rule = Field(
         default="keep",
-        description='how to treat a contribution that missed rounds: "keep" it, "shorten" it to the length of one '
-        "round (a budget in tokens then counts only what is left, and nodes that train through rounds drop it after "
-        'missing three), "discount" its tokens by 1 + the rounds missed, or "drop" it and let its peer start afresh',
+        description=(
+            'for an update that missed rounds: "keep" it, "shorten" it to one round\'s length (nodes with unlimited '
+            'overlap drop it after three), "discount" its tokens by 1 + the rounds missed, or "drop" it'
+        ),
     )
     max_age: Annotated[int, BelongsTo("round.stale")] = Field(
-        default=0, ge=0, le=1024, description='rounds that a contribution may miss with stale = "drop"'
+        default=0, ge=0, le=1024, description='rounds that an update may miss with stale = "drop"'
     )
-    first_lease: Count = Field(description="sample units in a new peer's first data lease")
-    max_lease: Count = Field(description="maximum sample units in one data lease")
+    first_lease: Count = Field(description="samples first reserved for a new node")
+    max_lease: Count = Field(description="most samples reserved for a node at once")
     reclaim: bool = Field(
         default=False,
-        description="give the allotments of peers that have left to others, and limit what a peer leases beyond its "
-        "counted work; a new run with a budget in tokens has it",
+        description=(
+            "pass on the samples of nodes that have left, and limit reservations beyond counted work; on in a new run "
+            "with a token budget"
+        ),
     )
 
     @property

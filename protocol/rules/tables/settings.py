@@ -49,7 +49,7 @@ class Settings(Section):
     owner: Annotated[str, Fixed()] = Field(
         default="", max_length=128, description="peer id of the signer; empty until signed"
     )
-    signature: str = Field(default="", pattern=_HEX, description="the owner's signature, hex; empty until signed")
+    signature: str = Field(default="", pattern=_HEX, description="the organiser's signature, hex; empty until signed")
     model: Annotated[Table, Fixed()] = Field(description="the model; read by the node")
     data: Table = Field(description="the training data; read by the node")
     inner: Table = Field(description="the inner optimizer; read by the node")
@@ -61,7 +61,7 @@ class Settings(Section):
     access: AccessSection = Field(description="who may take part")
     stages: StagesSection = Field(default=StagesSection(), description="the pipeline stages of the model")
     tuning: TuningSection = Field(default=TuningSection(), description="how far a server may tune the run by itself")
-    audit: AuditSection = Field(default=AuditSection(), description="who checks that the members have trained")
+    audit: AuditSection = Field(default=AuditSection(), description="who checks that the nodes have trained")
 
     @field_validator("protocol")
     @classmethod

@@ -26,24 +26,22 @@ def _power_of_two(value: int) -> int:
 class StateSection(Section):
     """The ``[state]`` table: the shape of the global state and the digest of its initial value."""
 
-    parameters: Annotated[int, Fixed()] = Field(ge=1, le=2**40, description="number of elements in the flattened model")
+    parameters: Annotated[int, Fixed()] = Field(ge=1, le=2**40, description="elements in the flattened model")
     chunk: Annotated[int, Fixed()] = Field(ge=64, le=2**22, description="elements in a chunk, a power of two")
     layers: Annotated[Layers, Written()] = Field(
         default=(),
         max_length=MAX_LAYERS,
-        description="tensor sizes of each layer in flattened order, used to form fragments and to merge by "
-        'tensor; empty with one fragment and average = "mean"',
+        description='tensor sizes of each layer; empty with one fragment and average = "mean"',
     )
     embeddings: Annotated[Numbers, BelongsTo("round.average")] = Field(
         default=(),
         max_length=MAX_LAYERS,
-        description='indices (from 0, in flattened order) of tensors that use the mean even with average = "radial"',
+        description='indices, from 0, of tensors that use the mean even with average = "radial"',
     )
     selective: Annotated[Bounds, BelongsTo("round.minority")] = Field(
         default=(),
         max_length=MAX_KINDS,
-        description="with round.minority: the starts and stops, in the flattened model, of the tables of tokens and of "
-        "the routed experts",
+        description="with round.minority: where the token tables and routed experts start and stop",
     )
     columns: Columns = Field(
         default=(), max_length=MAX_TENSORS, description='columns of each tensor; empty unless the codec is "lowrank"'
@@ -52,15 +50,18 @@ class StateSection(Section):
         default=0,
         ge=0,
         le=2**40,
-        description="elements at the end of the flattened model, such as BatchNorm statistics, that are averaged "
-        "without the outer optimizer and without error feedback",
+        description=(
+            "final elements, such as BatchNorm statistics, that are averaged without outer optimizer and error feedback"
+        ),
     )
     exact: Annotated[int, Fixed()] = Field(
         default=0,
         ge=0,
         le=2**40,
-        description="elements at the end of the flattened model, its small parameters and all its buffers, that are "
-        "sent as float32 with every codec and clipped apart from the rest; atoll.create_run sets it",
+        description=(
+            "final elements (small parameters and buffers) that are sent as float32 and clipped separately; "
+            "atoll.create_run sets it"
+        ),
     )
     theta0: str = Field(pattern=_DIGEST, description="digest of the initial state, in hex")
     checkpoint_every: int = Field(ge=1, le=10**6, description="outer steps between checkpoints")

@@ -44,14 +44,16 @@ class TuningSection(Section):
     server: str = Field(
         default="",
         max_length=128,
-        description="peer id of the server that may change seats, batch, round length, codec, overlap, budget and "
-        "recipe; `atoll run auto-tune` sets it",
+        description="peer id of the server that may tune the run; `atoll run auto-tune` sets it",
     )
     expires: int = Field(
         default=0, ge=0, le=MAX_SAFE_INTEGER, description="Unix time after which the server may make no change"
     )
     changes: int = Field(
-        default=0, ge=0, le=MAX_CHANGES, description="most changes that the server may make after one of the owner's"
+        default=0,
+        ge=0,
+        le=MAX_CHANGES,
+        description="most changes that the server may make after one of the organiser's",
     )
     max_tokens: int = Field(
         default=0, ge=0, le=MAX_SAFE_INTEGER, description="tokens of the whole run up to which it may raise the budget"
@@ -59,8 +61,10 @@ class TuningSection(Section):
     keep: Strings = Field(
         default=(),
         max_length=len(KEPT_KEYS),
-        description="settings that the owner has set, which neither the server nor the recipe changes; `atoll run "
-        "set` adds those that it sets, and budget.rounds stands for the tokens",
+        description=(
+            "settings that tuning must not change; `atoll run set` adds its own, and budget.rounds stands for the "
+            "tokens"
+        ),
     )
     crowd: int = Field(
         default=0, ge=0, le=4096, description="nodes that train, for which the recipe is derived; 0 means round.nodes"
