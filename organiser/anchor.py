@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 ASKED = 8
 """The maximum number of peers that are asked for their heads and commit logs."""
-NOTHING = "nothing has been committed yet; anchor a commit once there is one"
+NOTHING = "the run has no round to anchor yet"
 AT_ONCE = 16
 """The number of peers that the anchor is sent to concurrently."""
 
@@ -101,8 +101,8 @@ async def anchor_run(text: str, folder: Path, key: Path, commit: str | None, *, 
         manifest = await client.manifest(timeout)
         if owner.peer_id != manifest.owner:
             raise UsageError(
-                f"{key} is the key of {owner.peer_id}, and the run {manifest.name} belongs to {manifest.owner}; "
-                "only its owner can anchor a commit"
+                f"{key} is the key of {owner.peer_id}, and the run {manifest.name} belongs to {manifest.owner}; only "
+                "its organiser can anchor a round"
             )
         snapshot = await client.read(timeout)
         phase = snapshot.phase or (await client.phases(timeout)).newest
@@ -143,7 +143,7 @@ async def _anchor(
     anchor = Anchor(manifest.run_id, next_number(known, transport.wall()), found.head)
     if not (given := await bring(transport, sign_anchor(anchor, owner), everyone, timeout)):
         raise NetworkError(
-            f"none of {len(everyone)} peers accepted the anchor; check that the bootstrap peer is up, and try again"
+            f"none of {len(everyone)} nodes and servers accepted the anchor; check that the server is up, and try again"
         )
     return _Anchored(anchor, found, given, len(everyone), manifest)
 
@@ -212,10 +212,10 @@ async def find(
         return chosen
     if not archives or may_read:  # An honest archive would have sent its log.
         raise UsageError(
-            f"only {len(reporters) - len(archives)} of the run's nodes report commit {chosen.head.id.hex()[:8]}, and "
-            f"its quorum is {manifest.round.quorum}; start more nodes and try again, or give a commit from a node's log"
+            f"only {len(reporters) - len(archives)} of the run's nodes report round {chosen.head.id.hex()[:8]}, and "
+            f"its quorum is {manifest.round.quorum}; start more nodes and try again, or give a round from a node's log"
         )
-    return replace(chosen, warning=f"the commit could not be read, and {_servers_word(archives)}")
+    return replace(chosen, warning=f"the round could not be read, and {_servers_word(archives)}")
 
 
 def _find_in_records(records: list[Record], commit: str | None, outer_step: int | None) -> Found:
@@ -229,7 +229,7 @@ def _find_in_records(records: list[Record], commit: str | None, outer_step: int 
             raise UsageError(f"the stages are not all at outer step {outer_step}; try again after the next round")
     wanted = commit if commit is not None else _first(heads).id.hex()
     fits = [head for head in heads if head.id.hex().startswith(wanted)]
-    return _only(fits, heads, wanted, "is the newest commit of none of the run's peers")
+    return _only(fits, heads, wanted, "is not the newest round of any node or server")
 
 
 async def _find_in_logs(
@@ -261,8 +261,8 @@ async def _find_in_logs(
     asked = [PeerId(record.peer) for record in records if can_connect(record)][:ASKED]
     found = [answer for answer in await asyncio.gather(*map(head_of, asked)) if answer is not None]
     if not found:
-        why = "; ".join(reasons) or "no participating peer is reachable"
-        raise NetworkError(f"no peer reported its newest commit: {why}")
+        why = "; ".join(reasons) or "no participating node is reachable"
+        raise NetworkError(f"nobody reported its newest round: {why}")
     heads = Counter(head for _, head in found if head.height)
     if not heads:
         raise UsageError(NOTHING)
@@ -283,18 +283,18 @@ async def _find_in_logs(
         if fits and outer_step is not None:
             fits = [step.position.head for step in steps if step.position.head.outer_step == outer_step][:1]
             if not fits:
-                raise UsageError(f"outer step {outer_step} is not in the logs of all stages; anchor a newer commit")
+                raise UsageError(f"outer step {outer_step} is not in the logs of all stages; anchor a newer round")
         if fits:
             chosen = _only(fits, heads, wanted, "")
             reporters = [peer for peer, head in found if head.id.hex() == wanted]
             if commit is None and set(reporters) <= servers:
-                return replace(chosen, warning=f"the commit is signed, but {_servers_word(reporters)}")
+                return replace(chosen, warning=f"the round is signed, but {_servers_word(reporters)}")
             return chosen
     if not logs:
-        raise NetworkError(f"no peer sent its commit log, so the commit cannot be checked: {'; '.join(reasons)}")
+        raise NetworkError(f"nobody sent its history, so the round cannot be checked: {'; '.join(reasons)}")
     raise UsageError(
-        f"commit {wanted} is not in the logs of {logs} peers, which reach back to the older of two checkpoints; "
-        "anchor a newer one, or check the id"
+        f"round {wanted} is not in the logs of {logs} nodes and servers, which reach back to the older of two "
+        "checkpoints; anchor a newer one, or check the id"
     )
 
 
@@ -306,15 +306,15 @@ def _first(heads: Counter[Head]) -> Head:
 def _servers_word(servers: Sequence[str]) -> str:
     return (
         f"that the run has followed it is only the word of the server {' and '.join(servers)}. If that may be stolen, "
-        "anchor a commit from a node's log with --commit"
+        "anchor a round from a node's log with --commit"
     )
 
 
 def _only(fits: list[Head], reported: Counter[Head], wanted: str, otherwise: str) -> Found:
     if not fits:
-        raise UsageError(f"commit {wanted} {otherwise}; check the id")
+        raise UsageError(f"round {wanted} {otherwise}; check the id")
     if len(fits) > 1:
-        raise UsageError(f"{len(fits)} commits begin with {wanted}; give more digits")
+        raise UsageError(f"{len(fits)} rounds begin with {wanted}; give more digits")
     return Found(fits[0], reported[fits[0]], reported.total())
 
 
@@ -338,7 +338,8 @@ def _tell_stages(manifest: Manifest, stages: list[_Anchored], as_json: bool) -> 
     step = stages[0].found.head.outer_step
     fields = {"run_id": manifest.run_id.hex(), "outer_step": step, "stages": [stage.to_json() for stage in stages]}
     lines = [f"anchored all stages at outer step {step}"] + [
-        f"stage {number}: commit {stage.found.head.id.hex()[:12]}; {stage.given} of {stage.peers} peers have the anchor"
+        f"stage {number}: id {stage.found.head.id.hex()[:12]}; {stage.given} of {stage.peers} participants have the "
+        "anchor"
         for number, stage in enumerate(stages)
     ]
     print(json.dumps(with_warnings(fields)) if as_json else "\n".join(lines), flush=True)
@@ -350,12 +351,12 @@ def _tell(anchored: _Anchored, best: Head, as_json: bool) -> None:
         print(json.dumps(with_warnings(anchored.to_json())), flush=True)
         return
     print(
-        f"anchored commit {head.id.hex()[:12]} (outer step {head.outer_step}), the newest at {found.reported} of "
-        f"{found.asked} peers asked; {anchored.given} of {anchored.peers} have the anchor, and pass it on",
+        f"anchored outer step {head.outer_step} (id {head.id.hex()[:12]}), the newest at {found.reported} of "
+        f"{found.asked} participants asked; {anchored.given} of {anchored.peers} have the anchor, and pass it on",
         flush=True,
     )
     if better(best, head) and best.height > head.height + 5:
-        print(f"note: a peer has reached outer step {best.outer_step}; this commit is older", flush=True)
+        print(f"note: somebody has reached outer step {best.outer_step}; this round is older", flush=True)
 
 
 def delegate_anchoring(text: str, key: Path, days: float, to: str | None, *, pausing: bool = False) -> dict[str, Any]:
@@ -375,14 +376,14 @@ def delegate_anchoring(text: str, key: Path, days: float, to: str | None, *, pau
     address = RunAddress.parse(text)
     peers = list(dict.fromkeys(address.peer_ids)) if to is None else [to.strip()]
     if len(peers) != 1:
-        raise UsageError(f"the address specifies {len(peers)} peers; choose the archive with --to: {', '.join(peers)}")
+        raise UsageError(f"the address specifies {len(peers)} servers; choose the server with --to: {', '.join(peers)}")
     if not is_peer_id(peers[0]):
-        raise UsageError(f"{peers[0][:80]!r} is not a peer id; it follows /p2p/ in the address that the archive prints")
+        raise UsageError(f"{peers[0][:80]!r} is not a peer id; it follows /p2p/ in the address that the server prints")
     if not math.isfinite(days):
         raise UsageError("--days expects a number of days, such as 30")
     owner, now = load_identity(key), int(time.time())
     if owner.peer_id == peers[0]:
-        raise UsageError(f"{key} is the archive's own key; give the key with which the manifest was signed")
+        raise UsageError(f"{key} is the server's own key; give the key with which the manifest was signed")
     delegation = Delegation(address.run_id, peers[0], now, now + round(days * 86400))
     return {
         "delegation": grant_to_text(grant(delegation, owner, pausing=pausing)),

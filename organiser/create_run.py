@@ -56,8 +56,8 @@ LARGEST_BATCH = 1 << 16
 """The samples per step for which the weight cap and the largest lease then leave room."""
 TABLES = ("round", "outer", "codec", "state", "access")
 _UNJUDGED = (
-    "so much of this model is buffers or marked with averaged= that a peer which sends no real work may go unnamed and "
-    "keep its credit; unless you trust all peers, keep copies such as an EMA on each peer with local=[...]"
+    "so much of this model is buffers or marked with averaged= that a node which sends no real work may go unnamed "
+    "and keep its credit; unless you trust all nodes, keep copies such as an EMA on each node with local=[...]"
 )
 
 

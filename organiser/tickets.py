@@ -63,7 +63,7 @@ class TicketOffice:
             NetworkError: No bootstrap peer stored the ticket.
         """
         if is_public and self.manifest.access.admit != "earned":
-            raise UsageError("only a run with --admit earned has public tickets; give --uses in place of --public")
+            raise UsageError("only a run with --admit earned has public invitations; give --uses in place of --public")
         max_speed = (self.newest or self.manifest).ruleset.max_speed
         if speed > max_speed:
             raise UsageError(f"--speed: this run allows at most {max_speed}")
@@ -84,7 +84,7 @@ class TicketOffice:
         taken = sum(2 + self._entries_of(page.ticket) for page in self.admission.book.pages.values())
         if taken + entries + 2 > MAX_ENTRIES:
             raise UsageError(
-                f"a run's tickets and their uses are limited to {MAX_ENTRIES:,} entries, and {taken:,} are taken; "
+                f"a run's invitations and their uses are limited to {MAX_ENTRIES:,} entries, and {taken:,} are taken; "
                 f"{remedy}"
             )
 
@@ -165,15 +165,15 @@ class TicketOffice:
         fits = [row for row in fits if name.lower() == row["id"] or name in row["peers"]] or fits
         fits = [row for row in fits if row["state"] not in ("revoked", "expired")] or fits
         if not fits:
-            raise UsageError(f"no ticket has the id, label, peer or name {name[:64]!r}; `atoll ticket list` shows them")
+            raise UsageError(f"no invitation has the id, label or node {name[:64]!r}; `atoll ticket list` shows them")
         if len(fits) > 1:
             ids = ", ".join(row["id"] for row in fits[:5])
-            raise UsageError(f"{name!r} fits {len(fits)} tickets ({ids}); give the id of one")
+            raise UsageError(f"{name!r} fits {len(fits)} invitations ({ids}); give the id of one")
         if not is_named(row := fits[0]) and row["used"] > 1:
             raise UsageError(
-                f"{name!r} is one of {row['used']} peers of ticket {row['id']}, and revoking it removes them all; to "
-                "do that, give the ticket's id, or remove only this peer with "
-                f"`atoll run ban ADDRESS --key KEYFILE {shlex.quote(name)}`"
+                f"{name!r} is one of {row['used']} nodes of invitation {row['id']}, and revoking it removes them all; "
+                "to do that, give the invitation's id, or remove only this node with `atoll run ban ADDRESS --key "
+                f"KEYFILE {shlex.quote(name)}`"
             )
         stored = await self._publish(make_revocation(self.manifest.run_id, self.owner, row["id"]))
         return self._row(row["id"]) | {"stored_by": stored}
@@ -185,7 +185,7 @@ class TicketOffice:
     async def _publish(self, entry: Entry) -> int:
         self.admission.add(entry)
         if not (stored := await self.exchange()):
-            raise NetworkError("no bootstrap peer confirmed the change; check that one is running, and try again")
+            raise NetworkError("no server confirmed the change; check that one is running, and try again")
         return stored
 
     def _row(self, ticket_id: str) -> Row:
@@ -231,13 +231,13 @@ async def open_office(
         manifest = await client.manifest(timeout)
         if owner.peer_id != manifest.owner:
             raise UsageError(
-                f"{key} is the key of {owner.peer_id}, and the run {manifest.name} belongs to {manifest.owner}; "
-                "only its owner can manage its tickets"
+                f"{key} is the key of {owner.peer_id}, and the run {manifest.name} belongs to {manifest.owner}; only "
+                "its organiser can manage its invitations"
             )
         if not isinstance(admission := client.transport.admission, TicketAdmission):
             raise UsageError(
-                f'the run {manifest.name} has access.admit = "{manifest.access.admit}" and takes no tickets; make a '
-                "run with `atoll manifest new --admit ticket`"
+                f'the run {manifest.name} has access.admit = "{manifest.access.admit}" and takes no invitations; make '
+                "a run with `atoll manifest new --admit ticket`"
             )
         phase = (await client.phases(timeout)).newest
         address = phase.address(address)

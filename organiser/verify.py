@@ -61,7 +61,7 @@ REPORT_EVERY = 2.0
 """Seconds between two lines of progress."""
 LISTED = 20
 """The number of problems that the text report lists."""
-PHASES = {"files": "checking files", "signatures": "checking signatures", "replay": "replaying commits"}
+PHASES = {"files": "checking files", "signatures": "checking signatures", "replay": "replaying rounds"}
 
 
 @dataclass
@@ -261,7 +261,7 @@ def _joined(manifest: Manifest, reports: list[Verified]) -> Verified | VerifiedS
 def _manifest_in(folder: Path) -> Manifest:
     if not is_state_folder(folder):
         what = "is not a state folder that you may read" if os.path.lexists(folder) else "does not exist"
-        raise StateError(f"{folder} {what}; give a run address, or the state folder of an archive or a node")
+        raise StateError(f"{folder} {what}; give a run address, or the state folder of a server or a node")
     manifest = Manifest.load(folder / MANIFEST_FILE)
     manifest.check_signature(folder / MANIFEST_FILE)
     return manifest
@@ -380,10 +380,10 @@ async def _verify_peers(
         source = ", ".join(dict.fromkeys(sources))
         return Verified(phase.manifest.chains[index], source, report, names, found.tallies.get(index))
     if not reasons:
-        raise NetworkError("no peer of the run has a commit; wait for the first round, or give a state folder")
+        raise NetworkError("nobody in the run has a signed round; wait for the first one, or give a state folder")
     is_admitted = phase.manifest.admits(transport.peer_id)
-    hint = "" if is_admitted else "; give the state folder of an admitted peer with --state"
-    raise NetworkError(f"no peer sent its history: {'; '.join(dict.fromkeys(reasons))}{hint}")
+    hint = "" if is_admitted else "; give the state folder of an admitted node with --state"
+    raise NetworkError(f"nobody sent its history: {'; '.join(dict.fromkeys(reasons))}{hint}")
 
 
 async def _look_beyond(
@@ -441,7 +441,7 @@ def render(verified: Verified | VerifiedStages, *, replay: bool) -> str:
         if failed := [str(n) for n, stage in enumerate(verified.stages) if stage.report.problems]:
             whole = f"FAILED: there are problems in stage {', '.join(failed)}"
         elif empty := [str(n) for n, stage in enumerate(verified.stages) if stage.report.head is None]:
-            whole = f"OK: the stored commits are valid, but none is stored of stage {', '.join(empty)}"
+            whole = f"OK: the stored rounds are valid, but none is stored of stage {', '.join(empty)}"
         first = verified.stages[0]
         table = _credit_table(verified.credits, first.audits, fill)
         together = "\n".join(["all stages together", *table, _auditing(first)])
@@ -453,42 +453,44 @@ def render(verified: Verified | VerifiedStages, *, replay: bool) -> str:
         tokens = round(report.tokens * fill)
         checked = round(report.contributors.total() * fill)
         rows = {
-            "newest": f"commit {head.height} ({head.id.hex()[:16]}), outer step {head.outer_step}",
-            "signed": _commits(report.signed),
-            "by hash": report.unsigned and f"{_commits(report.unsigned)}, whose votes are not stored",
-            "unchecked": report.missing and f"{_commits(report.missing)}, missing or invalid",
+            "newest": f"outer step {head.outer_step} (id {head.id.hex()[:16]})",
+            "signed": _count_rounds(report.signed),
+            "by hash": report.unsigned and f"{_count_rounds(report.unsigned)}, whose votes are not stored",
+            "unchecked": report.missing and f"{_count_rounds(report.missing)}, missing or invalid; --json says which",
             "replayed": _replayed(report) if replay else "nothing, because of --no-replay",
-            "checkpoints": report.checkpoints and f"verified after {_commits([[at, at] for at in report.checkpoints])}",
-            "tokens": f"{tokens:,}, of which the checked commits have {checked:,}",
+            "checkpoints": report.checkpoints and f"{len(report.checkpoints):,} verified",
+            "tokens": f"{tokens:,}, of which the checked rounds have {checked:,}",
         }
         if isinstance(report, RunReport):
             rows = {"newest": rows["newest"], **dict(map(_phase_row, report.phases)), "tokens": rows["tokens"]}
         lines += [f"{name:<12} {text}" for name, text in (rows | _newest_rows(report)).items() if text]
         lines += ["", *_credit_table(verified.credits, verified.audits, fill)]
         if sum(credit.tokens for credit in verified.credits.contributors().values()) != report.contributors.total():
-            lines.append("the tokens of the unchecked commits are taken from a peer's own count, which is not signed")
+            lines.append(
+                "the tokens of the unchecked rounds are taken from the source's own count, which is not signed"
+            )
     if not isinstance(manifest, StageManifest):
         lines.append(_auditing(verified))
     lines += ["", *map(printable, describe_suspects([*verified.liars, *verified.findings]))]
     for problem in report.problems[:LISTED]:
-        lines.append(f"commit {problem.height} ({problem.commit}), {problem.part}: {printable(problem.message)}")
+        lines.append(f"round with id {problem.commit}, {problem.part}: {printable(problem.message)}")
     return "\n".join([*lines, _verdict(report)])
 
 
 def _newest_rows(report: Report) -> dict[str, str]:
     """Return the rows about the anchor and about a later head."""
-    rows = {"anchor": "none"}
+    rows = {"history": "not signed by the organiser or the server"}
     if report.anchor is not None:
         head, is_held = report.anchor.anchor.head, report.anchor.is_held
         verdict = {
-            True: "is in this chain",
-            False: "is NOT in this chain",
-            None: "cannot be checked: commits are missing",
+            True: "and this copy agrees",
+            False: "and this copy does NOT agree",
+            None: "which cannot be checked: rounds are missing",
         }
-        rows["anchor"] = f"commit {head.height} ({head.id.hex()[:16]}) {verdict[is_held]}"
+        rows["history"] = f"signed up to outer step {head.outer_step} (id {head.id.hex()[:16]}), {verdict[is_held]}"
     if (later := report.later) is not None:
         has = "has" if later.is_confirmed else "claims, but has not shown,"
-        rows["later"] = f"{later.peer} {has} commit {later.head.height} (outer step {later.head.outer_step})"
+        rows["later"] = f"{later.peer} {has} a later round, at outer step {later.head.outer_step}"
     return rows
 
 
@@ -515,35 +517,34 @@ def _credit_table(credits: Credits, audits: Audits, fill: float) -> list[str]:
 def _phase_row(phase: PhaseReport) -> tuple[str, str]:
     (chain, end), report = phase.segment, phase.report
     parts = {
-        "signed": report.signed and _commits(report.signed),
-        "by hash": report.unsigned and _commits(report.unsigned),
-        "unchecked": report.missing and _commits(report.missing),
+        "signed": report.signed and _count_rounds(report.signed),
+        "by hash": report.unsigned and _count_rounds(report.unsigned),
+        "unchecked": report.missing and _count_rounds(report.missing),
         "replayed": report.replayed and _replayed(report),
     }
     steps = f"from outer step {chain.start.head.outer_step}" + ("" if end is None else f" to {end.head.outer_step}")
     found = "; ".join(f"{name} {text}" for name, text in parts.items() if text)
-    return f"phase {chain.phase}", f"{steps}: {found or 'no commits'}"
+    return f"change {chain.phase}" if chain.phase else "start", f"{steps}: {found or 'no rounds'}"
 
 
 def _verdict(report: Report) -> str:
     if count := len(report.problems):
         return f"FAILED: {several(count, 'problem')}" + ("; --json lists all" if count > LISTED else "")
     if report.head is None:
-        return "nothing to verify: no commit is stored"
+        return "nothing to verify: no round is stored"
     if report.is_complete:
-        return "OK: every commit from the first is valid"
+        return "OK: every round from the first is valid"
     if report.missing and report.missing[-1][1] > report.head.height:
-        return "OK: the stored commits are valid, but the newest commits are missing"
-    return "OK: the stored commits are valid, but the chain is incomplete"
+        return "OK: the stored rounds are valid, but the newest rounds are missing"
+    return "OK: the stored rounds are valid, but the history is incomplete"
 
 
 def _replayed(report: Report) -> str:
     if not report.replayed:
         return "nothing, because no stored state is followed by stored averages"
-    return _commits(report.replayed) + (f", to the state {report.digest[:16]}" if report.digest else "")
+    return _count_rounds(report.replayed) + (f", to the state {report.digest[:16]}" if report.digest else "")
 
 
-def _commits(ranges: list[list[int]]) -> str:
-    parts = [str(low) if low == high else f"{low} to {high}" for low, high in ranges]
-    noun = "commit" if len(parts) == 1 and parts[0].isdigit() else "commits"
-    return f"{noun} {'…, ' if len(parts) > 12 else ''}{', '.join(parts[-12:])}" if parts else "none"
+def _count_rounds(ranges: list[list[int]]) -> str:
+    """Count the commits in ranges of heights. The text shows no heights, which a reader would take for outer steps."""
+    return several(sum(high - low + 1 for low, high in ranges), "round") if ranges else "none"

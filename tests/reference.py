@@ -143,7 +143,8 @@ def commands_page() -> str:
     shared = shared_options(found)
     index = " · ".join(f"[{name.removeprefix('atoll ')}]({anchor(name)})" for name, _ in found[1:])
     links = (
-        "The run's `ADDRESS` and the options that several commands take are described once, under [Shared options](#shared-options). "
+        "The run's `ADDRESS` and the options that several commands take are described once, under "
+        "[Shared options](#shared-options). "
         "[Units and values](units.md) lists the units, and [Troubleshooting](../troubleshooting.md) the exit codes."
     )
     blocks = ["# Command reference", GENERATED, links, index]

@@ -87,7 +87,7 @@ class AuditStatus:
             return blocks
         command = f"atoll run audit {address} --key {key}"
         if manifest.removes_failed and manifest.access.admit != "earned":
-            blocks.append(["Members that keep failing are removed. To only flag them:", f"{command} --no-remove"])
+            blocks.append(["Nodes that keep failing are removed. To only flag them:", f"{command} --no-remove"])
         elif not (manifest.audit_obstacle or manifest.audit.auditor or self.no_observer):
             blocks.append(["To let this server audit:", f"{command} --auditor {self.observer}"])
         return blocks

@@ -84,7 +84,7 @@ async def check_public(public: Multiaddr, listen: Sequence[Multiaddr], page_port
             return
     if public.port == page_port:
         raise NetworkError(
-            f"port {page_port} is the page's, but a port in --public-name is the peers'; give only {public.name}"
+            f"port {page_port} is the page's, but a port in --public-name is the nodes'; give only {public.name}"
         )
     if any(map(is_own, hosts)):
         raise NetworkError(

@@ -97,12 +97,12 @@ def _check_admission(manifest: Manifest, address: RunAddress, own: str) -> None:
     is_invited = address.invitation is not None and not is_public(address.invitation.ticket, address.run_id)
     if manifest.access.has_tickets and not is_invited:
         raise UsageError(
-            f"the run {manifest.name} admits only peers with a ticket; give --join an invitation from "
-            "`atoll ticket issue`, which this server's observer will use"
+            f"the run {manifest.name} admits only nodes with an invitation; give --join one from `atoll ticket "
+            "issue`, which this server's observer will use"
         )
     if not manifest.admits(own):
         raise UsageError(
-            f"the run {manifest.name} admits only listed peers; its owner must first add {own} to access.peers"
+            f"the run {manifest.name} admits only listed peer ids; its organiser must first add {own} to access.peers"
         )
 
 
@@ -115,7 +115,7 @@ async def _check_port(transport: HivemindTransport) -> None:
     watch = ReachabilityWatch(transport, list, ignore)
     if transport.listening() and judge(answers := await watch.check()) is False:
         raise NetworkError(
-            f"the run's peers cannot connect to TCP port {watch.ports[0]} of {answers[0].seen}; open it in the "
+            f"the run's nodes cannot connect to TCP port {watch.ports[0]} of {answers[0].seen}; open it in the "
             "firewalls of this machine and its provider. If volunteers come another way, add --skip-check"
         )
 

@@ -135,7 +135,9 @@ async def serve(server: Server, on_serving: Callable[[dict[str, Any]], None], wa
                         await duty
         code = await bootstrap.wait()
         if code <= 0:
-            raise ResourceError(f"the bootstrap peer {_cause(code)}; start `{server.folder.start_command}` again")
+            raise ResourceError(
+                f"the server's main process {_cause(code)}; start `{server.folder.start_command}` again"
+            )
         return code
 
 
@@ -151,7 +153,7 @@ async def _invite_observer(server: Server, address: RunAddress, warn: Callable[[
             async with opening as office:
                 row = await office.issue(uses=1, seconds=TICKET_SECONDS, label="observer")
     except AtollError as error:
-        warn(f"the observer got no ticket: {error}; start `{server.folder.start_command}` again")
+        warn(f"the observer got no invitation: {error}; start `{server.folder.start_command}` again")
     else:
         server.folder.write(server.folder.invitation.name, f"{row['invitation']}\n")
 

@@ -282,7 +282,7 @@ class Summary:
                 ["With plain http, a hostile network can steal the link from a browser, but not from a node."]
             )
         if fields["sign"]:
-            blocks.append(["For the run to use this server, the owner signs:", fields["sign"]])
+            blocks.append(["For the run to use this server, the organiser signs:", fields["sign"]])
         if not fields["anchors"]:
             what = " in place of the other" if self.options.peer else ""
             delegate = f"atoll anchor delegate {address} --key owner.key --to {fields['peer']} --days {DELEGATION_DAYS}"
@@ -302,7 +302,7 @@ class Summary:
             blocks.append([f"There is no observer, and so {lost}: {self.no_observer}."])
         elif self.manifest.access.has_tickets and not self.folder.can_invite_observer:
             issue = f"atoll ticket issue {address} --key owner.key --label observer --expires 10y"
-            blocks.append(["The observer waits for a ticket:", self._piped(issue, self.folder.invitation)])
+            blocks.append(["The observer waits for an invitation:", self._piped(issue, self.folder.invitation)])
         return blocks
 
     @property

@@ -39,8 +39,8 @@ def tunnel_address(text: str) -> Multiaddr:
         ) from None
     if url.path.strip("/"):
         raise UsageError(
-            f"--public-name has the path {url.path[:80]!r}, but peers can dial only a host and a port; give the run "
-            "a host name or a port of its own in the proxy"
+            f"--public-name has the path {url.path[:80]!r}, but nodes can dial only a host and a port; give the run a "
+            "host name or a port of its own in the proxy"
         )
     return replace(Multiaddr.parse(address), transport=("tcp", "wss"))
 

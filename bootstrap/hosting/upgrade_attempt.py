@@ -24,8 +24,8 @@ from .upgrading import Attempt, Result
 
 TIMEOUT = 60.0
 NO_COMMIT = (
-    "no peer has a commit of it, and nodes that are offline may; start those, or continue without their work with "
-    "`atoll run upgrade`"
+    "nobody who answers has a round of it, and nodes that are offline may; start those, or continue without their "
+    "work with `atoll run upgrade`"
 )
 FEW_NODES = (
     "too few nodes confirm its newest state, and those that are offline may be further; start them, or continue "

@@ -66,11 +66,11 @@ class Upgrader:
         if not phase.needs_upgrade:
             return
         if phase.state != "running":
-            self.say(f"{OUTDATED}, and is {phase.state}. To upgrade and continue it, the owner runs:")
+            self.say(f"{OUTDATED}, and is {phase.state}. To upgrade and continue it, the organiser runs:")
             self._show_command("resume", address)
             return
         if self.key is None:
-            self.say(f"{OUTDATED}, so nobody trains. Unless it has finished, the owner continues it with:")
+            self.say(f"{OUTDATED}, so nobody trains. Unless it has finished, the organiser continues it with:")
             self._show_command("upgrade", address)
             return
 

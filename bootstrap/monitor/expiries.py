@@ -27,11 +27,11 @@ def expiring_tickets(book: TicketBook, published: Ticket | None, now: float) -> 
         is_needed = any(not book.admits(badge.claim.peer, now + EXPIRY_NOTICE) for badge in page.badges)
         is_published = published is not None and published.id == ticket.id
         if is_needed or is_published:
-            remedy = "Its nodes cannot train after that. Send their owners a new invitation, or revoke the ticket."
+            remedy = "Its nodes cannot train after that. Send their volunteers a new invitation, or revoke this one."
             if is_published:
                 remedy += " The page shows it, so restart the server with the new one as --invitation."
             command = f"atoll ticket issue {OWNER} --uses {ticket.uses}"
-            found.append(Expiry(ticket.expires, f"The ticket {ticket.id}", remedy, command))
+            found.append(Expiry(ticket.expires, f"The invitation {ticket.id}", remedy, command))
     return sorted(found, key=lambda expiry: expiry.time)[:MAX_TICKETS]
 
 

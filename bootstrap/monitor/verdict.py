@@ -148,11 +148,11 @@ def _judge_validation(
         if not lowest_step:
             return Verdict("risen", f"{text} Training has made the model worse on the held-out data.")
         if not held:
-            return Verdict("risen", f"{text} The archive holds no better step than the last.")
+            return Verdict("risen", f"{text} The server holds no better step than the last.")
         loss, step = min(held)
-        which = "that step" if step == lowest_step else f"the best step that the archive holds, with {loss:.3g}"
+        which = "that step" if step == lowest_step else f"the best step that the server holds, with {loss:.3g}"
         if not restorable:
-            which += ", which needs a server with an archive"
+            which += ", which needs a server that keeps the run's history"
         return Verdict("risen", f"{text} Export {which}.", run.export and f"{run.export} --step {step}")
 
     fifths = [first_step + (last_step - first_step) * part / PARTS for part in range(1, PARTS + 1)]

@@ -143,7 +143,7 @@ class _Observer(Participant):
             async with asyncio.timeout(FINAL_TIMEOUTS * session.manifest.round.silence):
                 whole = await base_model(session, phase)
         except TimeoutError:
-            reason = "no peer has sent the run's last state in time"
+            reason = "nobody has sent the run's last state in time"
             for job in due:
                 job.on_failure(phase.outer_step, reason)
             if is_asked:

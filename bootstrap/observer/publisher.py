@@ -122,7 +122,9 @@ class Publisher(ModelJob):
         upload = Upload(phase.last_rewind, outer_step)
         newest = await run_in_thread(partial(newest_upload, name, self._run_id))
         if newest > upload:  # This server may have been restored from a backup, and the Hub may hold the only copy.
-            raise StateError(f"{name} holds outer step {newest.outer_step}, and this peer has yet to catch up with it")
+            raise StateError(
+                f"{name} holds outer step {newest.outer_step}, and this observer has yet to catch up with it"
+            )
         url = await self._upload_making_room(name, phase.manifest)
         commit = await run_in_thread(partial(tag_newest, name, self._run_id, upload))
         self._store(url=url, outer_step=outer_step, rewind=phase.last_rewind, due=self._due, error="")

@@ -63,10 +63,15 @@ class AnchorKeeper:
         except FileNotFoundError:
             return
         except OSError as error:
-            self._log.write("warning", message=f"the anchor in {path} cannot be read: {error.strerror}")
+            self._log.write(
+                "warning", message=f"the signature on the history in {path} cannot be read: {error.strerror}"
+            )
             return
         if not restore(kept):
-            self._log.write("warning", message=f"{path} holds no anchor of this run's owner; continuing without it")
+            self._log.write(
+                "warning",
+                message=f"{path} holds no signature of this run's organiser on its history; continuing without it",
+            )
 
     def _adopted(self, anchor: Anchor, signed: bytes) -> None:
         head = anchor.head
@@ -86,7 +91,7 @@ class AnchorKeeper:
                 replace_file(self._path.with_name(DELEGATED_FILE), self.anchors.delegated)
         except OSError as error:
             # This is not fatal, because the other peers store the anchor too.
-            self._log.write("warning", message=f"the anchor could not be saved: {error.strerror}")
+            self._log.write("warning", message=f"the signature on the history could not be saved: {error.strerror}")
 
     def lonely(self) -> bool:
         """Return whether no valid record was seen recently, either because the run is idle or this clock is wrong."""

@@ -70,7 +70,7 @@ def read_delegation(path: Path, manifest: Manifest, signer: Signer) -> Grant:
         raise UsageError(f"{path} holds {error}; {remedy}") from None
     if given.delegation.delegate != signer.peer_id:
         raise UsageError(
-            f"{path} delegates to {given.delegation.delegate}, and this peer is {signer.peer_id}; {remedy}"
+            f"{path} delegates to {given.delegation.delegate}, and this server is {signer.peer_id}; {remedy}"
         )
     return given
 
@@ -79,8 +79,9 @@ def check_archive(options: ArchiveOptions, manifest: Manifest, signer: Signer) -
     """Raise :class:`UsageError` if the archive could not follow the run, or its named delegation is unusable."""
     if not manifest.admits(signer.peer_id):
         raise UsageError(
-            f"the run {manifest.name} admits only listed peers, and nodes would not serve this archive; add its peer "
-            f"id {signer.peer_id} to access.peers and sign the run again, or run `atoll bootstrap` without --archive"
+            f"the run {manifest.name} admits only listed peer ids, and nodes would not give this server their state; "
+            f"add its peer id {signer.peer_id} to access.peers and sign the run again, or run `atoll bootstrap` "
+            "without --archive"
         )
     if options.delegation is not None:
         read_delegation(options.delegation, manifest, signer)
@@ -134,15 +135,15 @@ def describe_archive(archive: Archive, options: ArchiveOptions, folder: Path) ->
     head = archive.head
     holds = f"holds the run up to outer step {head.outer_step}" if head.height or head.outer_step else "is empty"
     path = options.delegation or folder / DELEGATION_FILE
-    anchors = f"to anchor automatically, put the output of `atoll anchor delegate` in {path}"
+    anchors = f"to let it sign the history, put the output of `atoll anchor delegate` in {path}"
     with contextlib.suppress(UsageError):
         given = read_delegation(path, archive.peer.manifest, archive.peer.signer)
-        expires, powers = given.delegation.expires, "anchor"
+        expires, powers = given.delegation.expires, "sign the history"
         if may_pause(given, archive.peer.signer, archive.peer.manifest.owner):
-            powers = "anchor, and to pause on divergence,"
+            powers = "sign the history, and to pause on divergence,"
         until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(min(expires, 1 << 35)))
         anchors = f"its delegation to {powers} {'ends' if expires > time.time() else 'ended'} on {until}"
-    return f"the archive {holds}, and keeps up to {options.budget / 1e9:g} GB of old states and averages; {anchors}"
+    return f"the server {holds}, and keeps up to {options.budget / 1e9:g} GB of old states and averages; {anchors}"
 
 
 def archive_events(write: Events, warn: Callable[[str], None]) -> Events:

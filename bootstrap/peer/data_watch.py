@@ -98,7 +98,7 @@ class DataWatch:
         if new:
             more = f" and {len(new) - 1:,} more" if len(new) > 1 else ""
             self._warn(
-                f"the data has changed since the run was signed ({printable(str(new[0]))}{more}), so this peer no "
+                f"the data has changed since the run was signed ({printable(str(new[0]))}{more}), so this server no "
                 "longer serves that part, and nodes that need it wait; restore it, or give the run the new data with "
                 "`atoll run set ADDRESS --data PATH`"
             )

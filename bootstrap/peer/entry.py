@@ -157,5 +157,5 @@ async def _open_transport(
         keep_ports(run.folder, transport.bound())
         keep_local_address(run.folder, transport.peer_id, transport.bound())
     except OSError as error:
-        warn(log, f"the port could not be saved ({error.strerror}), so this peer's address may change on a restart")
+        warn(log, f"the port could not be saved ({error.strerror}), so this server's address may change on a restart")
     return transport

@@ -89,9 +89,7 @@ class OwnAddress:
 def run_address(run: Run, signer: Signer, own: list[str], options: BootstrapOptions) -> str:
     """Return the address that volunteers join with. Loopback addresses are left out if there are others."""
     if not own:
-        raise ResourceError(
-            "the bootstrap peer found no address under which others could reach it; give one with --announce"
-        )
+        raise ResourceError("the server found no address under which others could reach it; give one with --announce")
     parsed = [Multiaddr.parse(text) for text in own]
     outside = [found for found in parsed if not found.loopback] or parsed
     outside.sort(key=lambda found: (not is_public(found), found.host == "ip6", found.transport != ("tcp",)))

@@ -65,7 +65,7 @@ class Roles:
         """Serve until cancelled. Raises :class:`AtollError` if the archive cannot continue."""
         admission = self.gossip.transport.admission
         if admission.is_shut_out:  # Nobody would give it the data or the state.
-            self._announce("this server copies the run once the owner has signed it with `atoll run set --peer`")
+            self._announce("this server copies the run once the organiser has signed it with `atoll run set --peer`")
             while admission.is_shut_out:  # noqa: ASYNC110 - a ticket or a transition can end this
                 await asyncio.sleep(0.2)
             self.log.write("state", state="serving")
@@ -79,7 +79,7 @@ class Roles:
         """Wait until the owner removes this server. Raise if the other peers then refuse it, or else only warn."""
         while self.signer.peer_id not in self.gossip.log.newest.servers.removed:
             await self.gossip.changed(self.gossip.log.newest)
-        message = "the owner has removed this server from the run; `atoll run set --peer` adds it again"
+        message = "the organiser has removed this server from the run; `atoll run set --peer` adds it again"
         await self.gossip.refresh()  # The owner may have told nobody else.
         if self.gossip.transport.admission.is_shut_out:
             raise NetworkError(message)
@@ -108,7 +108,7 @@ class Roles:
         while True:
             phase = self.gossip.log.newest
             if phase.error is not None:
-                self.warn(f"{phase.error}. Until then, this peer only passes on the run's changes")
+                self.warn(f"{phase.error}. Until then, this server only passes on the run's changes")
             if phase.transition is not None and self.options is None:  # An archive reports the phase itself.
                 self.log.write("phase", **phase.event_fields)
             async with contextlib.AsyncExitStack() as stack:
@@ -199,7 +199,7 @@ class Roles:
     async def _describe(self, archive: RunArchive, options: ArchiveOptions) -> None:
         await archive.is_serving.wait()
         phase = self.gossip.log.newest
-        note = f"the run is {phase.state} at outer step {phase.outer_step}, and the archive waits until it continues"
+        note = f"the run is {phase.state} at outer step {phase.outer_step}, and the server waits until it continues"
         if archive.archives:
             note = describe_archive(min(archive.archives, key=lambda one: one.head.outer_step), options, self.folder)
         self._announce(note)
@@ -237,5 +237,5 @@ async def publish(
         try:
             await transport.dht.publish(key, sign_record(record, signer), EXPIRES_IN)
         except Exception as error:  # The manifest and the DHT must stay available, whatever failed.
-            log.write("warning", message=f"this peer's record could not be published: {error}")
+            log.write("warning", message=f"this server's record could not be published: {error}")
         await asyncio.sleep(PUBLISH_EVERY)

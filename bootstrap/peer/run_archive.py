@@ -133,7 +133,7 @@ class RunArchive:
     async def _run_phase(self, phase: Phase, transport: Transport) -> None:
         await self._shelve(phase)
         if not phase.manifest.admits(self._signer.peer_id):
-            self._warn(f"the run no longer admits this archive; add {self._signer.peer_id} to access.peers")
+            self._warn(f"the run no longer admits this server; add {self._signer.peer_id} to access.peers")
         try:
             for chain, own in zip(phase.manifest.chains, chain_transports(transport, phase.manifest), strict=True):
                 self.archives.append(self._archive(chain, own))
@@ -231,7 +231,7 @@ class RunArchive:
 
     def _no_initial(self, chain: Manifest) -> NDArray[np.float32]:
         if chain.run_id not in self._restorers or not self._restorers[chain.run_id].history.has_initial:
-            raise StateError("the archive does not have the initial weights, and waits for a node to supply them")
+            raise StateError("the server does not have the initial weights, and waits for a node to supply them")
         return self._restorers[chain.run_id].history.initial().params
 
     async def restore_points(self, outer_step: int | None = None) -> RestorePoints:
@@ -271,7 +271,7 @@ class RunArchive:
                     if await self._pause(phase, given, reason):
                         return
                 except AtollError as error:
-                    self._warn(f"{reason}, and the archive cannot pause the run: {error}")
+                    self._warn(f"{reason}, and the server cannot pause the run: {error}")
                     return
             was_diverged = bool(reason)
 
@@ -289,7 +289,7 @@ class RunArchive:
         pause = phase.next_transition("pause", bases, now=self._transport.wall(), reason=reason)
         signed = sign_transition(pause, self._signer, given)
         remedy = "continue with `atoll run rewind`, and then `atoll run resume`"
-        self._warn(f"the archive pauses the run, because {reason}; {remedy}")
+        self._warn(f"the server pauses the run, because {reason}; {remedy}")
         await asyncio.shield(self._gossip.publish(signed))  # The pause ends this task, and must still be saved.
         return True
 

@@ -46,8 +46,8 @@ def missing_files(manifest: Manifest, folder: Path) -> str | None:
     if not has_files or folder.is_dir():
         return None
     return (
-        f"{folder} is missing, so this peer cannot serve the files that the manifest pins; copy the folder from where "
-        "the manifest was signed. Until then, nodes need their own copy of local data (`atoll node --data`)"
+        f"{folder} is missing, so this server cannot serve the files that the manifest pins; copy the folder from "
+        "where the manifest was signed. Until then, nodes need their own copy of local data (`atoll node --data`)"
     )
 
 
@@ -55,7 +55,7 @@ def unshared_data(manifest: Manifest, has_peers: bool) -> str | None:
     """Return the warning of a peer without ``--share-data``, if the run has data that only such a peer can serve."""
     if manifest.data.get("source") not in LOCAL_SOURCES:
         return None
-    unless = ", unless another bootstrap peer shares it" if has_peers else ""
+    unless = ", unless another server shares it" if has_peers else ""
     return (
         f"volunteers cannot get this run's data{unless}: a node without its own copy (`atoll node --data`) waits "
         "for it; add --share-data, followed by the data's path if it has moved since signing"
@@ -172,8 +172,8 @@ class PhaseFiles:
         """Note that the data of a table is not served, because a file had changed before this peer started."""
         self._changed_at_start.add(data.get("files"))
         self._warn(
-            f"this peer serves no data until `atoll run set ADDRESS --data PATH`, because {file} is missing or differs "
-            "from the signed file; if you restore it, restart this peer"
+            f"this server serves no data until `atoll run set ADDRESS --data PATH`, because {file} is missing or "
+            "differs from the signed file; if you restore it, restart this server"
         )
 
     def has_changed(self, data: Table) -> bool:
@@ -235,8 +235,8 @@ class PhaseFiles:
                 pause = delays.next()
                 if pause == RETRY[0]:
                     warn(
-                        f"this peer cannot serve the data of the run's current phase yet ({error}); repeat "
-                        "`atoll run set --data`, or start a bootstrap peer that shares the data"
+                        f"this server cannot serve the run's current data yet ({error}); repeat `atoll run set "
+                        "--data`, or start a server that shares the data"
                     )
             await asyncio.sleep(pause)
 
@@ -256,4 +256,4 @@ class PhaseFiles:
                 await fetch(digest, shutil.disk_usage(self._folder.parent).free - RESERVE)
                 on_progress(done, len(lacking))
             self.served.add(data.get("files"))
-            self._say("this peer has downloaded the run's data, and shares it")
+            self._say("this server has downloaded the run's data, and shares it")

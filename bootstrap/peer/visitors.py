@@ -87,7 +87,7 @@ class ProxyWatch:
             return
         self._has_warned = True
         self._on_warning(
-            f"all {len(self._connected)} peers that come through the page's port {symptom}. {_HARM}. Set "
+            f"all {len(self._connected)} nodes that come through the page's port {symptom}. {_HARM}. Set "
             f"--trusted-proxies, which is {self._proxies}, to the number of your proxies, such as 2 for a CDN and "
             "nginx. Each must append to X-Forwarded-For, and the last must connect from a private address"
         )

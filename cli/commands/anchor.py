@@ -86,9 +86,7 @@ def delegate(
 
     Examples:
 
-      atoll anchor delegate @address --key owner.key --days 90 -o delegation
-
-      atoll anchor delegate @address --key owner.key --pause-on-divergence -o delegation
+      atoll anchor delegate @address --key owner.key --days 90 --pause-on-divergence -o delegation
     """
     from atoll.organiser.anchor import delegate_anchoring, save_delegation
 
@@ -102,7 +100,7 @@ def delegate(
         typer.echo(made["delegation"])
     also = ", and pause it when it diverges," if pause_on_divergence else ""
     typer.echo(
-        f"{made['delegate']} may anchor run {made['run_id'][:12]}{also} until {made['until']}; copy "
+        f"{made['delegate']} may sign the history of run {made['run_id'][:12]}{also} until {made['until']}; copy "
         f"{output or 'this line'} to the file `delegation` in its state folder",
         err=True,
     )

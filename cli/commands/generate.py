@@ -54,9 +54,7 @@ def generate(
     seed: Annotated[int, option("--seed", "The sampling seed.", min=0)] = 0,
     device: DeviceOption = "auto",
     json: JsonOption = False,
-    chat: Annotated[
-        bool, option("--chat", "Answer --prompt in the run's chat template, or without it hold a conversation.")
-    ] = False,
+    chat: Annotated[bool, option("--chat", "Chat, or only answer --prompt.")] = False,
     system: Annotated[
         str | None,
         option("--system", "The system message of --chat; '' omits it.", "TEXT", default="the one of the run's data"),
@@ -86,8 +84,6 @@ def generate(
       atoll generate runs/demo-20260131-120000/checkpoint --prompt 'import os' --length 200
 
       atoll generate runs/tuned --chat
-
-      atoll generate runs/tuned --chat --prompt 'When is high water?'
 
       atoll generate ADDRESS --held-out 5
     """

@@ -108,7 +108,9 @@ def host(
 
       atoll host --preset demo --data corpus/ --upnp --max-upload 20Mbit
 
-      atoll host --service systemd --expected-hours sat,sun --skip-check
+      atoll host --service systemd
+
+      atoll host --expected-hours sat,sun --skip-check
 
       atoll host --volunteer-traffic 300GB --server-traffic 2TB --relay-rate 50Mbit --trusted-proxies 2
 
@@ -120,11 +122,11 @@ def host(
 
       atoll host --preset demo --gpu cpu --tokens 3M --lr 0.01 --public-name 127.0.0.1 --listen 4001 --http 8000
 
-      atoll host --init-from first-run --data chats.jsonl --epochs 1 --set round.quorum=3
+      atoll host --init-from first-run --data chats.jsonl --epochs 1 --set round.quorum=3 --public-name example.org
 
       atoll host --after ~/.local/state/atoll/host --preset 150m --data corpus/
 
-      atoll host --manifest run.toml --until 2030-03-01 --verbose
+      atoll host --manifest run.toml --until 2030-03-01 --public-name run.example.org --verbose
 
       atoll host --join ADDRESS --public-name second.example.org --state /srv/atoll
     """

@@ -22,8 +22,7 @@ if TYPE_CHECKING:
     from atoll.protocol.rules.manifest import Manifest
 
 manifest_app = typer.Typer(
-    help="Create, show, sign and check a run's manifest. Write a draft with `new`, edit it and `sign` it; then "
-    "`atoll bootstrap` starts the run.",
+    help="Create, show, sign and check a run's manifest.",
     no_args_is_help=True,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120},
 )

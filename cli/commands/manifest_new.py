@@ -52,8 +52,8 @@ def new(
         list[str] | None,
         option(
             "--data",
-            "Folder, file or hf://OWNER/NAME; repeatable, with :WEIGHT to mix them. `private`: each node brings its "
-            "own files. `stdlib`: Python's own sources.",
+            "Folder, file or hf://OWNER/NAME[:WEIGHT]; repeatable. `private`: each node brings its own files. "
+            "`stdlib`: Python's own sources.",
             "PATH",
             default="stdlib",
             callback=read_sources,

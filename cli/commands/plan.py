@@ -293,8 +293,6 @@ def plan(
 
       atoll plan --model HuggingFaceTB/SmolLM2-135M --nodes 4 --gpu t4 --up 20Mbit --set round.quorum=3
 
-      atoll plan @address
-
       atoll plan @address --days 10 --keep codec.name
     """
     if address is not None:

@@ -42,7 +42,7 @@ run_app = typer.Typer(
 
 SettingsArgument = Annotated[
     list[str] | None,
-    typer.Argument(metavar="TABLE.KEY=VALUE", help="New values of manifest fields.", show_default=False),
+    typer.Argument(metavar="TABLE.KEY=VALUE", help="New manifest values.", show_default=False),
 ]
 _data = partial(data_option, env=False, callback=read_sources)
 NewDataOption = Annotated[
@@ -288,8 +288,6 @@ def tune(
 
     Examples:
 
-      atoll run tune @address --key owner.key
-
       atoll run tune @address --key owner.key --yes --keep-budget
     """
     from atoll.organiser.steering.upgrade import check_upgraded
@@ -420,11 +418,7 @@ def extend(
 
       atoll run extend @address --key owner.key --days 7
 
-      atoll run extend @address --key owner.key --rounds 200
-
       atoll run extend @address --key owner.key --tokens 1B inner.lr=0.005
-
-      atoll run extend @address --key owner.key --epochs 2
     """
     change = _change(settings, data, val_data, text_field)
     if (rounds, tokens, epochs, days).count(None) != 3:

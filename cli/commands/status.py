@@ -50,8 +50,6 @@ def status(
 
       atoll status
 
-      atoll status ADDRESS
-
       atoll status ADDRESS --json | jq '.peers | length'
 
       atoll status --state /var/lib/atoll --max-age 5m

@@ -72,21 +72,19 @@ def issue(
         str | None,
         option(
             "--expires",
-            "How long it lasts, such as 12h or 8w. Its nodes leave at the end.",
+            "When its nodes must leave, such as 12h or 8w from now.",
             "DURATION",
             default="until well after the run's predicted end, or else 1y",
         ),
     ] = None,
-    label: Annotated[str, option("--label", "A note on whom it is for. The run's nodes can read it.")] = "",
+    label: Annotated[str, option("--label", "A note, which the run's nodes can read.")] = "",
     json: JsonOption = False,
     timeout: TimeoutOption = 20.0,
     speed: Annotated[
         int,
         option("--speed", "Give up to N times the median node's weight. Only for nodes that you trust.", min=1),
     ] = 1,
-    public: Annotated[
-        bool, option("--public", "Make the invitation that the page publishes where strangers earn admission.")
-    ] = False,
+    public: Annotated[bool, option("--public", "Make the page's invitation for --admit earned.")] = False,
 ) -> int:
     """Print a new invitation, with which a volunteer joins.
 
@@ -102,9 +100,9 @@ def issue(
     seconds = None if expires is None else parse_duration(expires)
     label = repair_text(label).strip()
     if uses > MAX_USES:
-        raise UsageError(f"a ticket admits at most {MAX_USES} identities, found --uses {uses}; issue several tickets")
+        raise UsageError(f"an invitation admits at most {MAX_USES} nodes, found --uses {uses}; issue several")
     if public and (speed > 1 or uses != 1):
-        raise UsageError(f"a public ticket has {MAX_USES} uses and no speed; leave out --uses and --speed")
+        raise UsageError(f"a public invitation has {MAX_USES} uses and no speed; leave out --uses and --speed")
     if public:
         uses = MAX_USES
     if speed > 1 and not uses:
@@ -128,8 +126,8 @@ def issue(
     admits = f"admits {uses} {'identities' if uses > 1 else 'identity'}" if uses else "allows reading"
     admits += f" at speed {speed}" if speed > 1 else ""
     typer.echo(
-        f"atoll: ticket {row['id']} {admits} until {format_time(row['expires'])}; keep the invitation private, and use "
-        f"it as in `atoll {'node' if uses else 'status'} INVITATION`",
+        f"atoll: invitation {row['id']} {admits} until {format_time(row['expires'])}; keep it private, and use it as "
+        f"in `atoll {'node' if uses else 'status'} INVITATION`",
         err=True,
     )
     return 0
@@ -153,7 +151,7 @@ def list_tickets(
     if json:
         print_json({"tickets": rows})
     else:
-        typer.echo(_table(rows) if rows else "the run has no tickets yet; `atoll ticket issue` makes one")
+        typer.echo(_table(rows) if rows else "the run has no invitations yet; `atoll ticket issue` makes one")
     return 0
 
 
@@ -193,11 +191,9 @@ def revoke(
 ) -> int:
     """Revoke an invitation, which removes all its nodes from the run. What they have contributed stays.
 
-    A revocation cannot be undone, but a node can return with a new invitation and its old state folder.
+    This cannot be undone, but a node can return with a new invitation.
 
     Examples:
-
-      atoll ticket revoke @address 3f9ac2d8 --key owner.key
 
       atoll ticket revoke @address brisk-puffin --key owner.key
     """
@@ -206,7 +202,7 @@ def revoke(
         print_json(row)
     else:
         names = printable(", ".join(filter(None, row["names"])))
-        line = f"revoked ticket {row['id']}; identities that had used it: {row['used']}"
+        line = f"revoked invitation {row['id']}; nodes that had used it: {row['used']}"
         typer.echo(f"{line} ({names})" if names else line)
     return 0
 
@@ -238,7 +234,7 @@ def new_link(
 
 def _fate_of_members(revoked: list[Row]) -> str:
     if not revoked:
-        return "the page now opens only with this link, with which anybody can also join; the present members stay"
+        return "the page now opens only with this link, with which anybody can also join; the present nodes stay"
     count = sum(row["used"] for row in revoked)
     if not count:
         return "the old link no longer works; no node had joined by it"

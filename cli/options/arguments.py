@@ -60,8 +60,8 @@ DataCacheOption = Annotated[
     float, data_option("--data-cache", "Disk space for shards of the data.", "GB", min=0, max=1e6)
 ]
 ClientOption = Annotated[bool, network_option("--client", "Only dial out. Not with --listen or --announce.")]
-SeedOption = Annotated[int | None, option("--seed", "The seed of this process's random choices.", env=True, min=0)]
-_timeout = partial(option, "--timeout", "How long to wait for the run to answer.", "SECONDS", min=1)
+SeedOption = Annotated[int | None, option("--seed", "The random seed.", env=True, min=0)]
+_timeout = partial(option, "--timeout", "How long to wait for an answer.", "SECONDS", min=1)
 TimeoutOption = Annotated[float, _timeout(env=True)]
 QueryTimeoutOption = Annotated[float, _timeout()]
 """For quick queries, which must not inherit the long ``ATOLL_TIMEOUT`` of a node's container."""
@@ -89,9 +89,7 @@ def _owners_key(path: Path) -> Path:
     return keys[0] if len(keys) == 1 else path
 
 
-KeyOption = Annotated[
-    Path, option("--key -k", "The owner's key, which signed the manifest.", "KEYFILE", callback=_owners_key)
-]
+KeyOption = Annotated[Path, option("--key -k", "The owner's key.", "KEYFILE", callback=_owners_key)]
 
 
 def warn_unused(ctx: typer.Context, reason: str, *names: str) -> None:

@@ -56,6 +56,7 @@ AdmitOption = Annotated[
     str | None,
     setting(
         "--admit",
-        "Who may join: anybody, listed peer ids, invited nodes, also strangers who earn it, or holders of the link.",
+        "Who may join: anybody (open), listed peer ids, invited nodes (ticket), also strangers (earned), or holders "
+        "of the link.",
     ),
 ]

@@ -214,7 +214,7 @@ def _count_nodes(chains: Sequence[Snapshot], now: float) -> str:
     if chains[0].needs_upgrade:  # The record of a waiting node is that of an observer.
         records = [record for chain in chains for record in chain.records if now - record.issued <= OVERDUE]
         peers = {record.peer for record in records if record.state not in ("leaving", "serving")}
-        return f"{several(len(peers.difference(chains[0].address.peer_ids)), 'peer')} besides the servers"
+        return f"{several(len(peers.difference(chains[0].address.peer_ids)), 'participant')} besides the servers"
     nodes = 0
     training = 0
     for chain in chains:
@@ -232,12 +232,12 @@ def steering_notices(snapshot: Snapshot) -> list[str]:
     if snapshot.phase is not None and snapshot.phase.number:
         lines.append(f"change {snapshot.phase.number}: {phase_row(snapshot.phase).summary}")
     if snapshot.restorable and snapshot.best.outer_step:
-        lines.append(f"the archive can rewind the run to outer steps {describe_ranges(snapshot.restorable)}")
+        lines.append(f"the server can rewind the run to outer steps {describe_ranges(snapshot.restorable)}")
     if (told := snapshot.announcement) is not None:
         lines.append(describe_announcement(msgspec.structs.asdict(told)))
         records = {record.peer: record for one in (snapshot, *snapshot.stages) for record in one.records}.values()
         if count := sum(is_outdated(record.version, told.min_version) for record in records):
-            lines.append(f"peers with an older version: {count} of {len(records)}")
+            lines.append(f"participants with an older version: {count} of {len(records)}")
     return lines
 
 
@@ -258,22 +258,22 @@ def _render_run(snapshot: Snapshot, now: float) -> RenderableType:
 
 def _render_chain(snapshot: Snapshot, now: float, label: str) -> RenderableType:
     best, table = snapshot.best, _table(snapshot, now)
-    head = f"newest commit {best.id.hex()[:12]}, outer step {best.outer_step} (round {best.round})"
+    head = f"at outer step {best.outer_step} (id {best.id.hex()[:12]})"
     if snapshot.state != "running":
         head = f"{snapshot.state} at outer step {best.outer_step}"
     elif not best.height:
-        head = f"nothing committed since outer step {best.outer_step}" if best.outer_step else "nothing committed yet"
+        head = f"no round since outer step {best.outer_step}" if best.outer_step else "no round yet"
     elif best.weight:  # Single-peer commits add no weight.
         head += f", {round(best.weight * snapshot.fill):,} {snapshot.unit} averaged together" + (
-            " in this phase" if snapshot.start.outer_step else ""
+            " since the last change" if snapshot.start.outer_step else ""
         )
     anchor = snapshot.anchor
     if anchor is not None:
         held = sum(snapshot.holds(record) for record in snapshot.records)
         of = sum(record.head.height > 0 for record in snapshot.records)
         head += (
-            f"\nanchor: commit {anchor.head.id.hex()[:12]}, outer step {anchor.head.outer_step} (round "
-            f"{anchor.head.round}), in the chains of {held} of {of} peers"
+            f"\nthe organiser or the server has signed the history up to outer step {anchor.head.outer_step}, and "
+            f"{held} of {of} nodes and servers follow it"
         )
     title = Text(f"{label}: {_count_nodes([snapshot], now)}, {head}")
     clipped = (Text(printable(line), "yellow") for line in describe_offenders(snapshot.offenders or ()))
@@ -340,7 +340,7 @@ def _problems(snapshot: Snapshot, now: float) -> list[str]:
     rows = [snapshot.row_of(record) for record in snapshot.records]
     for lack in (*Lack, STANDING_BY):
         if resting := [row for row in rows if row.state == lack]:
-            lines.append(f"{lack}: {several(len(resting), 'peer')} ({names[resting[0].peer]}: {resting[0].reason})")
+            lines.append(f"{lack}: {several(len(resting), 'node')} ({names[resting[0].peer]}: {resting[0].reason})")
     apart = [names[row.peer] for row in rows if is_missing(row.reason or "")]
     if apart and not snapshot.needs_upgrade and snapshot.below_quorum(now) is False and not snapshot.over:
         lines.append(f"enough nodes are in the run, but {', '.join(apart)} cannot hear enough of them: {APART}")
@@ -353,9 +353,9 @@ def _problems(snapshot: Snapshot, now: float) -> list[str]:
             means += f"; start more nodes, or {quorum_remedy(snapshot.live(now))}"
         lines.append(f"{missing(snapshot.live(now), snapshot.quorum)}: {means}")
     if snapshot.capacity is not None and not snapshot.over and snapshot.live(now) > snapshot.capacity:
-        lines.append(f"{snapshot.live(now)} peers train in a run sized for {snapshot.capacity}: {CROWDED}")
+        lines.append(f"{snapshot.live(now)} nodes train in a run sized for {snapshot.capacity}: {CROWDED}")
     if snapshot.lone:
-        lines.append(f"{in_a_row(snapshot.lone)} made by a single peer: {ALONE}")
+        lines.append(f"{in_a_row(snapshot.lone)} made by a single node: {ALONE}")
     return lines
 
 
@@ -381,7 +381,7 @@ def _describe_divergence(view: RunView) -> list[str]:
     if not vote.turnout:
         return [f"training had diverged when nodes last answered the server; {RUN_REMEDY}"]
     peer, reason = next(iter(vote.reasons.items()))
-    count = f"{len(vote.reasons)} of the {several(vote.turnout, 'peer')} that trained and answered"
+    count = f"{len(vote.reasons)} of the {several(vote.turnout, 'node')} that trained and answered"
     return [f"training has diverged on {count} ({names[peer]}: {reason}); {RUN_REMEDY}"]
 
 
@@ -393,7 +393,7 @@ def describe_offenders(rows: Sequence[dict[str, Any]]) -> list[str]:
         for row in rows
     ]
     heading = (
-        "repeatedly clipped (these peers are poisoning the run, have diverged, or are far faster than the others):"
+        "repeatedly clipped (these nodes are poisoning the run, have diverged, or are far faster than the others):"
     )
     return [heading, *lines] if lines else []
 

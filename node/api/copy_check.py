@@ -196,9 +196,9 @@ def _positions(size: int, device: torch.device) -> torch.Tensor:
 
 
 _UNDONE = (
-    "the step after {load} has put back this peer's earlier weights, such as {name}, so it trains alone and spoils "
-    "the others' model. The optimizer or the loop probably keeps copies of them, such as float32 master weights; "
-    "pass those to atoll.join(copies=zip(model.parameters(), masters)), or refresh them in on_load="
+    "the step after {load} has put back this node's earlier weights, such as {name}, so it trains alone and spoils "
+    "the others' model. The optimizer or the loop probably keeps copies of them, such as float32 master weights; pass "
+    "those to atoll.join(copies=zip(model.parameters(), masters)), or refresh them in on_load="
 )
 _LEFT_BEHIND = (
     "{} is a copy of the weights that does not follow the averages, so steps that use it undo them; pass "

@@ -46,16 +46,16 @@ class FinalWeights:
         if not (names := list(self._changed())):
             return None
         if suspects:
-            cause = f"{' or '.join(suspects)} has probably replaced it with values of this peer's own"
+            cause = f"{' or '.join(suspects)} has probably replaced it with values of this node's own"
         elif any(map(self._tensors.is_parameter, names)):
             cause = "A moving average, a checkpoint or an optimizer step after run.step() has probably replaced it"
         else:
             cause = "Only buffers differ, as they do after a forward pass in training mode; evaluate in eval mode"
         more = f" (and {len(names) - 1:,} more)" if len(names) > 1 else ""
         return (
-            f"{names[0]}{more} has changed since the run's last step, so this model differs from the other peers'. "
-            f"{cause}. To get the shared model, save or evaluate it inside `with {run}.global_weights():`, which still "
-            f"works now, or run `atoll export {shlex.quote(self.folder)}`"
+            f"{names[0]}{more} has changed since the run's last step, so this model differs from the other nodes'. "
+            f"{cause}. To get the shared model, save or evaluate it inside `with {run}.global_weights():`, which "
+            f"still works now, or run `atoll export {shlex.quote(self.folder)}`"
         )
 
     def _changed(self) -> Iterator[str]:

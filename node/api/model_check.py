@@ -144,16 +144,16 @@ class _Hook:
 
 _LOADED = (
     "load_state_dict has replaced the run's weights, such as {}, and the jump to the loaded values is averaged into "
-    "every peer's model; restore checkpoints before atoll.join(), which then loads the run's newest weights"
+    "every node's model; restore checkpoints before atoll.join(), which then loads the run's newest weights"
 )
 _FIXED = "a run's tensors are fixed, so change the model before atoll.create_run() and atoll.join()"
-_NOT_AVERAGED = "the run does not average it, so peers will end with different models"
-_REPLACED = f"{{}} has been replaced, and the jump to its new values is averaged into every peer's model; {_FIXED}"
+_NOT_AVERAGED = "the run does not average it, so nodes will end with different models"
+_REPLACED = f"{{}} has been replaced, and the jump to its new values is averaged into every node's model; {_FIXED}"
 _ADDED = f"{{}} has been added to the model, but {_NOT_AVERAGED}; add it before atoll.create_run() and atoll.join()"
 _UNFROZEN = f"{{}} has been unfrozen, but {_NOT_AVERAGED}; specify it in atoll.create_run(trained=[...])"
 _CHANGED = (
     f"{{}} is changing, but {_NOT_AVERAGED}, and joining again resets it; specify it in "
-    "atoll.create_run(averaged=[...]) or, to keep it on each peer, in local=[...]"
+    "atoll.create_run(averaged=[...]) or, to keep it on each node, in local=[...]"
 )
 
 

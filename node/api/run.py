@@ -250,7 +250,7 @@ def _release(folder: str) -> None:
     if not (run.finished or run._peer.has_failed):
         error = StateLocked(
             f"this process has already joined the run with the state folder {folder}; call close() on the Run or the "
-            "callback that holds it, or pass another state= for a second peer. If you no longer have that object, it "
+            "callback that holds it, or pass another state= for a second node. If you no longer have that object, it "
             "is this error's attribute `run`: sys.last_value.run.close()"
         )
         error.run = run  # type: ignore[attr-defined]
@@ -272,7 +272,7 @@ class _EarlyEnd:
         reached, self.reached = self.reached, None
         if reached is not None:
             warnings.warn(
-                f"atoll: training stopped at outer step {reached}, so the model holds this peer's local weights and "
+                f"atoll: training stopped at outer step {reached}, so the model holds this node's local weights and "
                 f"not the run's result; {self.remedy}. atoll.load() gives the run's newest weights",
                 RuntimeWarning,
                 stacklevel=stacklevel,
@@ -678,7 +678,7 @@ class Run:
             self._tell(Note(batch=batch))
         if self._batches.are_equal_on(self._world) and not self._tensors.is_tensor_parallel:
             self._warnings.append(
-                "all ranks of this peer train on the same batches, so the work of all but one is wasted; seed each "
+                "all ranks of this node train on the same batches, so the work of all but one is wasted; seed each "
                 "with run.seed + rank, or divide the data with run.sampler() or a DistributedSampler"
             )
 

@@ -84,7 +84,7 @@ class Schedule:
         now, ahead = self.scheduler.last_epoch * self._interval, position.total - position.done
         end = now + ahead * taken / seen
         if self._loses_decay(end, planned=now - taken + seen + ahead):
-            return f"at its pace so far, this peer will only get to step {end:,.0f}, so the decay is cut off"
+            return f"at its pace so far, this node will only get to step {end:,.0f}, so the decay is cut off"
         return None
 
     def _loses_decay(self, end: float, planned: float) -> bool:
@@ -114,7 +114,7 @@ class Schedule:
         if length < SHORTEST * end:
             return f"it ends after {length:,.0f} steps"
         if length > LONGEST * end + interval:
-            return f"it lasts {length:,.0f} steps, and this peer will get to step {end:,.0f}, so the decay is cut off"
+            return f"it lasts {length:,.0f} steps, and this node will get to step {end:,.0f}, so the decay is cut off"
         return None
 
 

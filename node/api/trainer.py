@@ -64,7 +64,7 @@ class TrainerCallback(RunCallback, transformers.TrainerCallback):  # type: ignor
             )
         if getattr(args, "sync_ref_model", False):
             warnings.warn(
-                "atoll: with sync_ref_model, each peer moves its own reference model, so peers optimise different "
+                "atoll: with sync_ref_model, each node moves its own reference model, so nodes optimise different "
                 "objectives; turn it off",
                 RuntimeWarning,
                 stacklevel=2,

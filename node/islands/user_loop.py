@@ -584,7 +584,7 @@ def _unplanned_batch(samples: float, planned: int) -> str:
     outcome = "fewer" if samples > planned else "more"
     return (
         f"this loop reports {samples:.0f} samples in a step, but the run is planned for {planned}. Its rounds and its "
-        f"length count samples, so if all peers do that, they take far {outcome} steps than planned; pass each step's "
+        f"length count samples, so if all nodes do that, they take far {outcome} steps than planned; pass each step's "
         "samples to run.step(), and give create_run the samples of all ranks in one optimizer step as batch_size"
     )
 

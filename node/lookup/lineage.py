@@ -50,9 +50,9 @@ class Lineage(msgspec.Struct, frozen=True):
         if succession is None or succession.run != run:
             return "which was not started as the next run; its organiser can mend that with `atoll host --after`"
         if not self.owner:
-            return "and this node does not know the owner of its own run yet"
+            return "and this node does not know the organiser of its own run yet"
         if not succession.is_signed_by(self.owner):
-            return "which the owner of this node's run has not signed"
+            return "which the organiser of this node's run has not signed"
         if bytes.fromhex(self.runs[-1]) not in succession.earlier:
             return "which does not come after this node's run"
         return ""

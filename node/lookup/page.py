@@ -83,7 +83,7 @@ def ask(page: str, secret: str | None = None) -> ShownRun:
         raise AddressError(f"the run at {page} has an access list; ask the organiser for its full address (atoll:…)")
     if answer.address is None:
         raise AddressError(
-            f"{page} is a member's page of a closed run; ask the organiser for an invitation, or for the server's URL"
+            f"{page} is a node's page of a closed run; ask the organiser for an invitation, or for the server's URL"
         )
     address = _parsed(page, answer.address)
     shortcut = _shortcut(httpx2.URL(page), answer.listener, address) if connection.is_local else None

@@ -49,8 +49,8 @@ def join(url: str, state: Path | None, timeout: float) -> RunAddress:
     directions.remember(shown.address, state, page, secret)
     if shown.has_tickets and shown.address.invitation is None and not _may_have_badge(shown.address, state):
         raise TicketRefused(
-            f"the run at {page} admits only peers with a ticket, and its page publishes no valid one; ask the "
-            "organiser for an invitation, and give that in place of the URL"
+            f"the run at {page} admits only nodes with an invitation, and its page publishes no valid one; ask the "
+            "organiser for one, and give that in place of the URL"
         )
     if known is None or known.with_secret() != shown.address.with_secret():
         memory.write(shown.address)

@@ -184,7 +184,7 @@ class RunClient:
         peers = [*self._address.peer_ids, *self._transport.random.sample(others, min(ASKED, len(others)))]
         has_answered = await fetch_phases(self._transport, log, peers, min(timeout, PATIENCE))
         if not has_answered and self._log is None:
-            raise NetworkError("no peer told whether the run has been changed; check that the bootstrap peer is up")
+            raise NetworkError("nobody told whether the run has been changed; check that the server is up")
         self._log = log
         if auditor_of(log.newest):
             # A server also answers a peer that it does not admit, but without the records.
@@ -307,8 +307,8 @@ class RunClient:
                 raise refusal_of("missing", manifest, None)
             if time.monotonic() > deadline:
                 raise NetworkError(
-                    f"no peer of run {self._address.run_id.hex()[:12]} answered within {timeout:.0f} s; "
-                    "check that the bootstrap peer is up and the address is current"
+                    f"nobody in run {self._address.run_id.hex()[:12]} answered within {timeout:.0f} s; check that the "
+                    "server is up and the address is current"
                 )
             await asyncio.sleep(0.5)
         snapshot, lies, disks, outlook = await asyncio.gather(
@@ -329,7 +329,7 @@ class RunClient:
             snapshot = replace(snapshot, phase=phase, announcement=announcement_row(self._log), names=names)
             snapshot = replace(snapshot, restorable=await ask_ranges(self._transport, self.bootstrap, POLL_TIMEOUT))
         elif manifest is not None:
-            print_warning("no peer told whether the run has been changed, so this may be out of date")
+            print_warning("nobody told whether the run has been changed, so this may be out of date")
         if census is None:
             return await self._with_last_vote(snapshot)
         self._follow(census.manifest)

@@ -257,7 +257,7 @@ class ConsoleEcho:
         elif self._missing:
             remarks.append(self._missing)
         if self._lone:
-            remarks.append("the last commit was made by a single peer")
+            remarks.append("the last round was made by a single node")
         text = "; ".join([self._wording.progress_line(event), *remarks])
         self._progress(text, event.get("state"))
 
@@ -298,7 +298,7 @@ class ConsoleEcho:
             return self._state_change(event)
         if event["event"] == "reachable" and not event.get("reachable"):
             if self._knows_of_nat:
-                return "peers cannot open connections to this node" if is_news else None
+                return "others cannot open connections to this node" if is_news else None
             self._knows_of_nat = True
         return self._wording.line(event)
 

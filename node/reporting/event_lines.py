@@ -27,11 +27,11 @@ RESTS = {
 }
 """The line for each step of a ``rest`` event."""
 WORKING = ("training", "averaging")
-BELOW_QUORUM = "nothing is committed until more arrive; nodes that have samples keep training for the next round"
+BELOW_QUORUM = "no round begins until more arrive; nodes that have samples keep training for the next round"
 OFFLINE = "this node is offline"
-WHILE_OFFLINE = "check its network and the bootstrap peer. It keeps its work, and reconnects by itself"
+WHILE_OFFLINE = "check its network and the server. It keeps its work, and reconnects by itself"
 IF_MOVED = "unless the server has a new address; then start it again with that address, or with the run's URL"
-ALONE = "such commits are discarded if other peers have committed together in the meantime"
+ALONE = "such rounds are discarded if other nodes have averaged together in the meantime"
 """Explains a single-peer commit to the user, as :data:`BELOW_QUORUM` explains a missing quorum."""
 
 
@@ -128,17 +128,19 @@ def _describe_void(event: dict[str, Any]) -> str:
 
 def _describe_ticket(event: dict[str, Any]) -> str:
     if float(event.get("expires") or 0) >= LATEST:
-        return f"admitted with ticket {event.get('ticket')}"
+        return f"admitted with invitation {event.get('ticket')}"
     days = (float(event.get("expires") or 0) - float(event.get("t") or 0)) / 86400
     left = f"{days:.0f} days" if days >= 2 else f"{24 * days:.1f} hours"
-    return f"admitted with ticket {event.get('ticket')}, which expires in {left}"
+    return f"admitted with invitation {event.get('ticket')}, which expires in {left}"
 
 
 def _describe_anchor(event: dict[str, Any], of: Any) -> str:
-    line = f"the organiser anchors commit {short(event.get('commit'))}, {outer_step(event, of)}"
+    line = f"the organiser has signed the history up to {outer_step(event, of)}"
     if event.get("held") is None:
         return line
-    return line + (", which is in this peer's chain" if event["held"] else ", which is not in this peer's chain (yet)")
+    return line + (
+        ", which is in this node's history" if event["held"] else ", which is not in this node's history (yet)"
+    )
 
 
 def _describe_place(event: dict[str, Any]) -> str:
@@ -196,17 +198,17 @@ def describe_phase(event: dict[str, Any]) -> str:
     at = outer_step(event, event.get("rounds"))
     number = event.get("phase")
     if event.get("state") == "paused":
-        who = "archive" if event.get("delegate") else "organiser"
+        who = "server" if event.get("delegate") else "organiser"
         why = event.get("reason")
         paused = f"the {who} has paused the run at {at}" + (f" ({why})" if why else "")
-        return f"phase {number}: {paused}; this peer continues by itself when the run is resumed"
+        return f"change {number}: {paused}; this node continues by itself when the run is resumed"
     if event.get("state") == "stopped":
-        return f"phase {number}: the organiser has stopped the run at {at}"
+        return f"change {number}: the organiser has stopped the run at {at}"
     changes = ", ".join(map(str, event.get("changes") or []))
     verbs = {"rewind": "rewound the run to", "extend": "extended the run at", "resume": "resumed the run at"}
     did = verbs.get(str(event.get("kind")), "changed the run at")
     who = "server" if event.get("delegate") else "organiser"
-    return f"phase {number}: the {who} has {did} {at}" + (f", with new values of {changes}" if changes else "")
+    return f"change {number}: the {who} has {did} {at}" + (f", with new values of {changes}" if changes else "")
 
 
 def is_outdated(version: str, needed: Any) -> bool:
@@ -234,23 +236,26 @@ def describe_reachable(event: dict[str, Any]) -> str:
     """Describe a ``reachable`` event, with instructions if other peers cannot connect to this node."""
     ports = " and ".join(str(port) for port in event.get("ports") or [])
     if event.get("reachable"):
-        return f"peers can open connections to this node, at TCP port {ports}"
+        return f"others can open connections to this node, at TCP port {ports}"
     answers = event.get("answers", "?")
     if answers == 0:
-        return "this node is in the server's own network, so peers outside reach it through the run's relay"
+        return "this node is in the server's own network, so nodes outside reach it through the run's relay"
     seen = " or ".join(event.get("seen") or ["its address"])
-    through = "the run's relay" if event.get("relayed") else "reachable peers, which do its share of the averaging"
+    through = (
+        "the run's relay"
+        if event.get("relayed")
+        else "reachable nodes and servers, which do its share of the averaging"
+    )
     if event.get("proxied"):
         return (
-            "peers cannot open connections to this node, because it is behind a proxy. It still takes part through "
+            "others cannot open connections to this node, because it is behind a proxy. It still takes part through "
             f"{through}, and you need not do anything"
         )
     return (
-        f"peers cannot open connections to this node: {answers} tried and failed at {seen}, TCP port {ports}. It "
-        f"still takes part through {through}. To make it reachable, "
-        "allow incoming TCP connections to that port: forward it in the router, as --upnp does, and open it in the "
-        "firewall. "
-        "--listen 31337 keeps the port the same at every start"
+        f"others cannot open connections to this node: {answers} tried and failed at {seen}, TCP port {ports}. It "
+        f"still takes part through {through}. To make it reachable, allow incoming TCP connections to that port: "
+        "forward it in the router, as --upnp does, and open it in the firewall. --listen 31337 keeps the port the "
+        "same at every start"
     )
 
 
@@ -279,9 +284,9 @@ def describe_resync(event: dict[str, Any], of: Any = None) -> str:
     lost = []
     if commits:
         more = " or more" if event.get("lost_more") else ""
-        lost.append(f"{commits}{more} commits that the others do not have, with {averaged:,} of this node's tokens")
+        lost.append(f"{commits}{more} rounds that the others do not have, with {averaged:,} of this node's tokens")
     elif event.get("lost_more"):
-        lost.append("commits that the others do not have")
+        lost.append("rounds that the others do not have")
     if dropped:
         lost.append(f"{dropped:,} tokens that this node had not contributed yet")
     if event.get("left_round") == 0:
@@ -397,7 +402,7 @@ _LINES: dict[str, Callable[[dict[str, Any]], str | None]] = {
     "state": _describe_state,
     "rest": _describe_rest,
     "next_run": lambda event: (
-        f"following the owner to run {str(event.get('run'))[:12]}; the files of run {str(event.get('left'))[:12]} "
+        f"following the organiser to run {str(event.get('run'))[:12]}; the files of run {str(event.get('left'))[:12]} "
         "have been removed from the state folder"
     ),
     "warning": lambda event: None if event.get("for_organiser") else f"warning: {event.get('message')}",

@@ -24,7 +24,7 @@ QUEUED_WITHIN = 660.0
 
 def in_a_row(commits: int) -> str:
     """Return the start of a sentence about the latest commits, such as "the last 3 commits were"."""
-    return "the last commit was" if commits == 1 else f"the last {commits} commits were"
+    return "the last round was" if commits == 1 else f"the last {commits} rounds were"
 
 
 def event_log_of(state: Path) -> Path:
@@ -133,18 +133,18 @@ def check_health(state: Path, max_age: float, *, as_json: bool) -> int:
     elif over:
         text = f"the run is {'paused' if is_paused else 'over'}, and the node was alive {alive:.0f} s ago"
     elif latest is None:
-        text = f"{path} shows no commit yet" if path.exists() else f"there is no {path}"
+        text = f"{path} shows no round yet" if path.exists() else f"there is no {path}"
     else:
-        text = f"the last commit is {age:.0f} s old (limit {max_age:.0f} s)"
+        text = f"the last round is {age:.0f} s old (limit {max_age:.0f} s)"
     if age is not None and age <= max_age and (step_age is None or step_age > max_age):
         which = "taken an outer step" if follows else "averaged this node's work"
-        text += f", but no commit has {which} " + ("yet" if step_age is None else f"for {step_age:.0f} s")
+        text += f", but no round has {which} " + ("yet" if step_age is None else f"for {step_age:.0f} s")
     if is_new and not over:
         text += f"; the run was changed {max(0.0, now - _time_of(phase)):.0f} s ago"
     if divergence:
         text += f"; {printable(describe_divergence(divergence))}"
     if alone.commits:
-        text += f"; {in_a_row(alone.commits)} made by a single peer, "
+        text += f"; {in_a_row(alone.commits)} made by a single node, "
         text += "and no other is known" if apart is None else f"for {apart:.0f} s, though others are in the run"
     if offline:
         text += f"; {OFFLINE}: {printable(offline)}"

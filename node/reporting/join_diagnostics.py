@@ -42,7 +42,7 @@ async def report_join_failures(transport: HivemindTransport, tell: Callable[[Rea
 def format_reasons(reasons: Reasons) -> str:
     """Format the reasons as one line."""
     if not reasons:
-        return "a peer of the run answers"
+        return "the run answers"
     shown = list(reasons.values())[:SHOWN]
     more = f"; and {len(reasons) - SHOWN} more" if len(reasons) > SHOWN else ""
-    return f"no peer of the run answers yet, still trying: {'; '.join(shown)}{more}"
+    return f"nobody in the run answers yet, still trying: {'; '.join(shown)}{more}"

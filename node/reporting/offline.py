@@ -54,7 +54,7 @@ class OfflineDetector:
             self._is_offline = True
             causes = []
             if is_cut_off:
-                causes.append("no peer of the run answers")
+                causes.append("nobody in the run answers")
             if has_lost_relay:
                 causes.append("its relay does not answer, so others cannot reach it")
             self._event("offline", reason=f"{', and '.join(causes)} ({'; '.join(list(faults.values())[:SHOWN])})")

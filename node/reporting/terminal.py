@@ -83,7 +83,7 @@ class OneScreen:
         shown = max(free, FEWEST_ROWS)
         yield self.table(shown)
         if shown < self.rows:
-            left_out.append(several(self.rows - shown, "more peer"))
+            left_out.append(several(self.rows - shown, "more node"))
         if left_out:
             yield Text(f"--verbose shows {' and '.join(left_out)}")
 

@@ -32,7 +32,7 @@ TASKS = {
 }
 """The words for each ``task`` of a ``preparing`` event."""
 AFTER = {
-    "looking": "this node is connecting to the run's peers, and asking for its settings and for admission",
+    "looking": "this node is connecting to the run, and asking for its settings and for admission",
     "queued": "",  # The event says so itself, and is repeated.
     "ticket": "this node is asking for the run's news, and opening its state folder",
     "start": "this node is loading the run's weights, and looking for the other nodes",

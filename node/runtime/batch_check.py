@@ -66,9 +66,9 @@ class BatchCheck:
             for peer, shared in zip(due, await asyncio.gather(*map(self._count_shared, due)), strict=True):
                 if shared >= max(FEWEST, len(self.hashes) / 2):
                     self._on_shared(
-                        f"this loop trains on the same batches as the peer {printable(names[peer]) or peer}, so the "
+                        f"this loop trains on the same batches as the node {printable(names[peer]) or peer}, so the "
                         "work of one of them is wasted; shuffle the data with run.seed, use run.sampler(), or give "
-                        "each peer its own data"
+                        "each node its own data"
                     )
                     return
 

@@ -130,7 +130,7 @@ async def run_node_loop(session: Session, participant: Participant) -> None:
                     # Peers give nothing to one whose admission has ended, and that would look like any other lack.
                     session.transport.admission.check()
                     delay = backoff.next_delay()
-                    message = f"this peer cannot take part yet: {obstacle}. Trying again in {delay:.0f} s"
+                    message = f"this node cannot take part yet: {obstacle}. Trying again in {delay:.0f} s"
                     session.event("warning", message=message)
                     participant.report_obstacle(obstacle)
                     # The data stays open, so that a download keeps trying.

@@ -248,8 +248,9 @@ class LoopKeeper:
                 await self._joined.acquire()
         except TimeoutError:
             raise UsageError(
-                "`atoll node` is one peer, and another call of atoll.join is using it; close that run first, let the "
-                "processes join together after torch.distributed.init_process_group, or start a node for each"
+                "`atoll node` serves one training loop, and another call of atoll.join is using it; close that run "
+                "first, let the processes join together after torch.distributed.init_process_group, or start a node "
+                "for each"
             ) from None
 
 

@@ -211,7 +211,7 @@ class LoopServer:
         state = await final_state(session)
         if state is None:
             raise NetworkError(
-                f"the run {session.manifest.name} is over, because its organiser has stopped it, and no peer has sent "
+                f"the run {session.manifest.name} is over, because its organiser has stopped it, and nobody has sent "
                 "its final weights; ask the organiser for an export"
             )
         await self.end_at(session.phase.outer_step, state.params)

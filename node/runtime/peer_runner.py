@@ -249,7 +249,7 @@ class PeerRunner:
             await _cancel_and_wait(peers)
         if not has_left:
             lost = "; the inner steps since they were last saved are lost" if self.peer.progress.steps else ""
-            self._context.warn(f"this peer was still busy {STOP_TIMEOUT:.0f} s after it had been asked to end{lost}")
+            self._context.warn(f"this node was still busy {STOP_TIMEOUT:.0f} s after it had been asked to end{lost}")
             return False
         try:
             await peers

@@ -175,8 +175,8 @@ async def download_newest(
         while not (await asyncio.wait([following], timeout=POLL))[0]:
             if stalled_for() > timeout and not session.chains:
                 raise NetworkError(
-                    f"no peer has sent the state of outer step {session.phase.outer_step}, at which the run was last "
-                    f"changed, for {timeout:.0f} s; export the state folder of a node or an archive instead"
+                    f"nobody has sent the state of outer step {session.phase.outer_step}, at which the run was last "
+                    f"changed, for {timeout:.0f} s; export the state folder of a node or a server instead"
                 )
         following.result()
     finally:
@@ -280,8 +280,8 @@ async def _state_at(outer_step: int, chain: Session, peer: Peer) -> StageState:
         earlier = await offload(stored)
         if earlier is None or (rebuilt := await offload(replay, store, chain.manifest, earlier.head, initial)) is None:
             raise NetworkError(
-                f"stage {chain.stage} is at outer step {position.head.outer_step} and another at {outer_step}, and no "
-                "peer has sent both at one step; try again after the next round, or export an archive's state folder"
+                f"stage {chain.stage} is at outer step {position.head.outer_step} and another at {outer_step}, and "
+                "nobody has sent both at one step; try again after the next round, or export a server's state folder"
             )
         position, state = earlier, rebuilt
     return StageState(position, await offload(state.digest), state.params)
@@ -316,6 +316,6 @@ def _stalled(census: Census, peers: Sequence[Peer], timeout: float) -> NetworkEr
     cause = "the run has taken no outer step yet, or its nodes have left. Export a node's state folder instead"
     if len(peers) > 1:
         steps = f"the stages are at the outer steps {', '.join(str(peer.head.outer_step) for peer in peers)}"
-        advice = "Try again after the next round, or export an archive's state folder"
+        advice = "Try again after the next round, or export a server's state folder"
         cause = f"{'; '.join([steps, *census.problems()])}. {advice}"
-    return NetworkError(f"no peer has sent trained weights for {timeout:.0f} s; {cause}")
+    return NetworkError(f"nobody has sent trained weights for {timeout:.0f} s; {cause}")

@@ -59,7 +59,7 @@ class ServerMoves:
         shown = await run_in_thread(self._shown)
         if shown.run_id != self.run.run_id:
             if not self._has_warned:
-                warn(f"{self.page} now shows another run, {shown.run_id.hex()[:12]}; this peer stays in its own")
+                warn(f"{self.page} now shows another run, {shown.run_id.hex()[:12]}; this node stays in its own")
             self._has_warned = True
             return
         for server in transport.unreached().keys() & shown.peer_ids & set(self.run.peer_ids):

@@ -195,8 +195,8 @@ def check_admitted(manifest: Manifest, peer: str, folder: Path, passes: Passes |
     check_not_banned(manifest, peer, passes)
     if not manifest.admits(peer, passes):
         raise NetworkError(
-            f"the run {manifest.name} admits only listed peers, and {peer} is not among them; ask its organiser to add "
-            f"this peer id, and start again with --state {shlex.quote(str(folder))}, which holds this identity"
+            f"the run {manifest.name} admits only listed peer ids, and {peer} is not among them; ask its organiser to "
+            f"add this peer id, and start again with --state {shlex.quote(str(folder))}, which holds this identity"
         )
 
 

@@ -137,7 +137,7 @@ async def _wait_for_model(chain: Session) -> None:
                 await fetch_model_files(chain, chain.bootstrap(), chain.phase_context.timeout)
         except Obstacle as obstacle:
             delay = backoff.next_delay()
-            chain.event("warning", message=f"this peer lacks the model: {obstacle}. Trying again in {delay:.0f} s")
+            chain.event("warning", message=f"this node lacks the model: {obstacle}. Trying again in {delay:.0f} s")
             await asyncio.sleep(delay)
         else:
             return

@@ -205,7 +205,7 @@ class _Start:
         return transport
 
     def _warn_of_router(self, cause: str) -> None:
-        self.warn(f"--upnp: {cause}. Until then, other peers connect through the run's relay, if any")
+        self.warn(f"--upnp: {cause}. Until then, other nodes connect through the run's relay, if any")
 
     def _data_of(self, manifest: Manifest) -> DataConfig:
         return data_in_phase(manifest, self.options.data, self.options.val_data)

@@ -187,7 +187,7 @@ def standby_notes(training: int, nodes: int) -> Notes:
     if training >= nodes:
         return Notes()
     notes = Notes.caution(f"nodes: planned for {training}, because this data is too small for more")
-    notes.add(Notes.detail(f"  the seats and the quorum follow that; --set round.nodes={nodes} plans for all"))
+    notes.add(Notes.detail(f"  the group size and the quorum follow that; --set round.nodes={nodes} plans for all"))
     return notes
 
 

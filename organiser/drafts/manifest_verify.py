@@ -98,12 +98,12 @@ def setting_problems(manifest: Manifest, tables: Tables, *, trial: bool = False)
     ahead = units + round_.overlap * tables.inner.batch
     if round_.max_lease < units:
         problems.append(
-            f"round.max_lease = {round_.max_lease} is below inner_steps × batch = {units}: no peer could ever finish "
+            f"round.max_lease = {round_.max_lease} is below inner_steps × batch = {units}: no node could ever finish "
             "its inner steps"
         )
     elif round_.max_lease < ahead:
         problems.append(
-            f"round.max_lease = {round_.max_lease} is below (inner_steps + overlap) × batch = {ahead}: no peer would "
+            f"round.max_lease = {round_.max_lease} is below (inner_steps + overlap) × batch = {ahead}: no node would "
             "have samples for the steps of the overlap"
         )
     if round_.weight_cap < (tokens := units * tables.model.context):
@@ -114,7 +114,7 @@ def setting_problems(manifest: Manifest, tables: Tables, *, trial: bool = False)
     if round_.first_lease // 2 < tables.inner.batch:
         problems.append(
             f"round.first_lease = {round_.first_lease} is below two steps of batch = {tables.inner.batch} samples: a "
-            "new peer might never take a step"
+            "new node might never take a step"
         )
     if len(problems) > before:
         problems[-1] += f". To use the defaults, {anew(manifest, 'round')}"

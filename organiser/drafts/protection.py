@@ -13,8 +13,8 @@ def weak_quorum(manifest: Manifest) -> str | None:
     if rules.contributors > 1:
         if 4 * rules.quorum > rules.nodes:  # A dishonest quarter of the planned nodes is no quorum.
             return None
-        return f"with a quorum of {rules.quorum}, as many dishonest members can commit without the others"
-    return f"with a quorum of {rules.quorum}, a single dishonest member can spoil the model"
+        return f"with a quorum of {rules.quorum}, as many dishonest nodes can sign a round without the others"
+    return f"with a quorum of {rules.quorum}, a single dishonest node can spoil the model"
 
 
 def unchecked_speed(manifest: Manifest, speed: int) -> str | None:
@@ -23,7 +23,7 @@ def unchecked_speed(manifest: Manifest, speed: int) -> str | None:
     if speed <= 1 or not rules.robust:
         return None
     if not rules.nodes:
-        return f"without round.nodes, a dishonest member with a speed of {speed} can make the averages far too long"
+        return f"without round.nodes, a dishonest node with a speed of {speed} can make the averages far too long"
     return None
 
 

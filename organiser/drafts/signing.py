@@ -103,8 +103,8 @@ def sign_draft(file: Path, key: Path, amend: Callable[[Manifest], Manifest] = la
         notes.warnings.append(f"kept the previous {values}; to use the defaults, {anew(unsigned, 'round')}")
     if served:
         notes.lines.append(
-            f"{files_beside(file)} holds {human_bytes(served)} of model files for the bootstrap peer to serve; keep it "
-            f"next to {file.name}"
+            f"{files_beside(file)} holds {human_bytes(served)} of model files for the server to serve; keep it next "
+            f"to {file.name}"
         )
     notes.lines.append(f"signed {file}: run id {signed.run_id.hex()}")
     # Signing has replaced "link" by "ticket" in a file that is now signed again.

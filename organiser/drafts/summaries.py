@@ -71,7 +71,7 @@ def model_notes(manifest: Manifest, tables: Tables, most_nodes: int | None = Non
     stages = describe_stages(manifest)
     lines = [printable(f"model: {size}, {model.summary}"), *stages]
     if is_module(manifest.model):
-        lines.append("training: each peer's own loop, which calls atoll.join")
+        lines.append("training: each node's own loop, which calls atoll.join")
     else:
         rate = inner.peak_rate
         budget = manifest.round.every * manifest.budget.rounds if manifest.round.by == "tokens" else 0

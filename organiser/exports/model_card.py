@@ -72,7 +72,7 @@ def model_card(config: AnyModelConfig, record: Mapping[str, Any], location: str)
     paragraphs = [
         ["---", *header, "---"],
         [f"# {_code(record['name'])}"],
-        [f"Peers trained this model together with atoll {atoll.__version__}, which implements DiLoCo."],
+        [f"Nodes trained this model together with atoll {atoll.__version__}, which implements DiLoCo."],
         ["| | |", "| --- | --- |", *(f"| {key} | {value} |" for key, value in facts.items())],
         ["## Results"],
         *_results(record),
@@ -265,17 +265,17 @@ def _contributors(record: Mapping[str, Any]) -> list[list[str]]:
         lost = sum(revoked.values())
         amount = f" ({real_count(record, lost)} {unit})" if lost else ""
         notes.append(
-            f"The work of {several(len(revoked), 'member')} that audits have not found{amount} is not credited, "
+            f"The work of {several(len(revoked), 'node')} that audits have not found{amount} is not credited, "
             "although it was averaged into the model."
         )
     if record["uncredited"]:
         uncredited = real_count(record, record["uncredited"])
         notes.append(f"The source of this export does not know who contributed {uncredited} of the {unit}.")
     if others:
-        notes.append(f"These peers contributed an unknown number of {unit}:")
+        notes.append(f"These nodes contributed an unknown number of {unit}:")
     if not (rows or notes) and record["tokens"]:
         notes.append("The source of this export does not record its contributors.")
-    table = [f"| Name | Peer | {unit.title()} | Share |", "| --- | --- | ---: | ---: |", *rows] if rows else []
+    table = [f"| Name | Peer id | {unit.title()} | Share |", "| --- | --- | ---: | ---: |", *rows] if rows else []
     return [table, notes, sorted(others)]
 
 

@@ -181,8 +181,8 @@ class _Replay:
         state = await self._rebuild(base)
         if state is None or await self._archive.offload(state.digest) != base.digest:
             raise CheckpointError(
-                f"the archive's history does not lead to the state of outer step {base.head.outer_step}; it is "
-                "damaged or has just been thinned, so try again, and check it with `atoll verify`"
+                f"the server's history does not lead to the state of outer step {base.head.outer_step}; it is damaged "
+                "or has just been thinned, so try again, and check it with `atoll verify`"
             )
         self._last = base, state
         return state
@@ -304,7 +304,7 @@ async def _mean(archive: _Archive | None, phase: Phase, last: Checkpoint, wanted
         return last
     try:
         if archive is None:
-            raise CheckpointError(f"a mean needs earlier states, and only an archive has them; {_USE_ARCHIVE}")
+            raise CheckpointError(f"a mean needs earlier states, and only a server has them; {_USE_ARCHIVE}")
         return await _mean_from(archive, phase, last)
     except (StateError, TransportError) as error:
         if wanted.average:
@@ -334,7 +334,7 @@ async def _mean_from(archive: _Archive, phase: Phase, last: Checkpoint) -> Check
             start += params.size
     if len(steps) == 1:
         raise CheckpointError(
-            f"the archive holds no earlier state from the last fifth before outer step {outer_step}, only "
+            f"the server holds no earlier state from the last fifth before outer step {outer_step}, only "
             f"{describe_ranges(ranges) or 'none'}; a longer run or a larger --archive-size gives it some"
         )
     total /= len(steps)
@@ -360,7 +360,7 @@ async def read_wanted_now(path: Path, wanted: Wanted) -> Checkpoint:
         if (server := _server_of_upload(path)) is not None:
             return await _mean_on_server(server, read_weights(path, wanted.outer_step), wanted)
         if wanted.average:
-            raise CheckpointError(f"--average needs earlier states, and only an archive has them; {_USE_ARCHIVE}")
+            raise CheckpointError(f"--average needs earlier states, and only a server has them; {_USE_ARCHIVE}")
         return read_weights(path, wanted.outer_step)
     phase = read_phases(folders, Manifest.load(folders[0] / MANIFEST_FILE))[0].newest
     history = Path(phase.first.chains[0].subfolder, HISTORY_FOLDER)
@@ -429,7 +429,10 @@ async def download_wanted(
         archive = await _best_server(session, bootstrap, found.metadata.outer_step - 1)
     else:
         if (archive := await _best_server(session, bootstrap, wanted.outer_step)) is None:
-            raise CheckpointError("--step needs an archive, and none has answered; export a state folder instead")
+            raise CheckpointError(
+                "--step needs a server that keeps the run's history, and none has answered; export a state folder "
+                "instead"
+            )
         holder, whole = await _whole_at(archive, session.phase, wanted.outer_step)
         await fetch_stage_files(session, holder, bootstrap, timeout)
         found = with_phases(await whole_checkpoint(session, holder, whole, bootstrap), session.phase)

@@ -68,8 +68,8 @@ class MissingStep(CheckpointError):
     def __init__(self, outer_step: int, ranges: Sequence[tuple[int, int]]) -> None:
         choice = f"choose one of {describe_ranges(ranges)}" if ranges else "it holds none"
         super().__init__(
-            f"the source does not hold outer step {outer_step}; {choice}. Only a server's archive keeps old steps, as "
-            "far as its --archive-size allows"
+            f"the source does not hold outer step {outer_step}; {choice}. Only a server keeps old steps, as far as "
+            "its --archive-size allows"
         )
         self.outer_step = outer_step
         self.ranges = ranges
@@ -115,7 +115,9 @@ def _read_checkpoint(path: Path, outer_step: int | None) -> Checkpoint:
         raise MissingStep(outer_step, [(step, step) for step in steps])
     found = checkpoints.load(path if outer_step is None else steps.get(outer_step, path))
     if (stage := found.model.to_table().get("stage")) is not None:
-        raise CheckpointError(f"{path} holds only stage {stage} of its model; give the run's address or an archive")
+        raise CheckpointError(
+            f"{path} holds only stage {stage} of its model; give the run's address or a server's state folder"
+        )
     if outer_step is not None and outer_step != (held := found.metadata.outer_step):
         raise MissingStep(outer_step, [(held, held)])
     return found
@@ -180,7 +182,9 @@ def _newest(path: Path, folders: list[Path], outer_step: int | None = None) -> C
         raise CheckpointError(f"{path} holds no trained weights; give {SOURCES}")
     log, damage = read_phases(folders, Manifest.load(folders[0] / MANIFEST_FILE))
     if damage:  # The stores alone could give weights that a rewind has abandoned.
-        raise CheckpointError(f"{damage[0]}; start the peer once to fetch them again, or give the run's address")
+        raise CheckpointError(
+            f"{damage[0]}; start its node or server once to fetch them again, or give the run's address"
+        )
     if not (phase := log.newest).number:
         return join_chains(path, log.first, folders, _from_store, outer_step)
     if (pause := open_claim(phase)) is not None:
@@ -331,7 +335,7 @@ def _first_intact(readers: Sequence[Callable[[], Checkpoint]]) -> Checkpoint:
 def _why_no_model(path: Path, sources: Sequence[_Sources]) -> str:
     if len(sources) == 1:
         return f"{path} holds no outer step yet; wait for a round, stop the node if it runs, or give the run's address"
-    advice = "give the run's address, the state folder of an archive, or a folder with the state folders of a lane"
+    advice = "give the run's address, the state folder of a server, or a folder with the state folders of a lane"
     if missing := [str(stage) for stage, steps in enumerate(sources) if not steps]:
         return f"{path} holds no trained weights of stage {' or '.join(missing)}; {advice}"
     newest = ", ".join(str(max(steps)) for steps in sources)
@@ -340,7 +344,7 @@ def _why_no_model(path: Path, sources: Sequence[_Sources]) -> str:
 
 def _from_store(store: Store, manifest: Manifest, folder: Path, target: bytes) -> Checkpoint:
     """Replay the commit log from the store's newest checkpoint up to the commit ``target``."""
-    damaged = CheckpointError(f"the commit log in {folder} is damaged; start the node once to repair it from peers")
+    damaged = CheckpointError(f"the history in {folder} is damaged; start the node once to repair it from the others")
     if (loaded := store.load(target)) is None:
         raise damaged
     model = read_model_table(manifest.model)

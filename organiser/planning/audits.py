@@ -113,7 +113,7 @@ class AuditPlan:
     def describe(self, *, is_brief: bool = False) -> str:
         """Return the text that follows the word "audits"."""
         if self.cost is not None:
-            auditor = "the server" if self.auditor == "observer" else "the appointed peer"
+            auditor = "the server" if self.auditor == "observer" else "the appointed node"
             return self.cost.describe(auditor, is_brief=is_brief, has_strangers=self.has_strangers)
         if self.has_strangers:
             return f"none, because {self.reason}. {UNAUDITED_STRANGERS}"

@@ -199,7 +199,7 @@ def _large_group(prediction: Prediction) -> list[str]:
             f"nodes, unless more of them connect directly; plan for --nodes {most}, so that the others stand by"
         ]
     if min(prediction.replicas, prediction.settings.max_group) > 64:
-        return ["groups of more than 64 peers have not been tested"]
+        return ["groups of more than 64 nodes have not been tested"]
     return []
 
 

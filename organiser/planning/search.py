@@ -351,7 +351,7 @@ def _speed_bottleneck(prediction: Prediction) -> tuple[str, str]:
         if averaging.limit == "relay":
             return "relay", (
                 f"a round needs {transfer} to pass the relay's cap of {format_rate(job.relay)}; raise --relay-rate on "
-                "the bootstrap peer, or make a fast node reachable"
+                "the server, or make a fast node reachable"
             )
         if averaging.limit == "helper":
             return "helper", (

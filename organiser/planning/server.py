@@ -36,7 +36,10 @@ class ServerPlan:
     def describe(self) -> str:
         observed = human_bytes(self.disk(has_observer=True).total)
         alone = human_bytes(self.disk(has_observer=False).total)
-        return f"{observed}, or {alone} without a validation loss, with an archive of {human_bytes(self.archive_size)}"
+        return (
+            f"{observed}, or {alone} without a validation loss, with {human_bytes(self.archive_size)} for the run's "
+            "history"
+        )
 
     def to_json(self) -> dict[str, Any]:
         observed = self.disk(has_observer=True)

@@ -251,7 +251,7 @@ class TrafficPlan:
             alternatives[f"--inner-steps {steps}"] = longer
         reachable = tuple(replace(machine, is_behind_nat=False) for machine in job.machines)
         direct = predict(replace(job, machines=reachable, helper=0.0), settings)
-        alternatives["open ports on all nodes and no helper"] = direct
+        alternatives["open ports on all nodes and no averaging by the server"] = direct
         return {options: found for options, found in alternatives.items() if math.isfinite(found.finish)}
 
     @property

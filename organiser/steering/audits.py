@@ -76,15 +76,15 @@ async def propose_audits(
 
 def _check_possible(manifest: Manifest) -> None:
     if manifest.audit_obstacle:
-        raise UsageError(f"a run with {manifest.audit_obstacle} cannot be audited; `atoll run ban` removes a member")
+        raise UsageError(f"a run with {manifest.audit_obstacle} cannot be audited; `atoll run ban` removes a node")
 
 
 def _find_auditor(steering: Steering, phase: Phase, text: str, names: Mapping[str, str]) -> str:
-    peer = find_peer(text, names, "`atoll status` shows the run's peers")
+    peer = find_peer(text, names, "`atoll status` shows the run's nodes")
     if peer in steering.bootstrap():
         raise UsageError(
-            f"{label_of(peer, names)} is a bootstrap peer, which cannot train; appoint a node or an observer. "
-            "`atoll host --verbose` prints the id of the server's observer"
+            f"{label_of(peer, names)} is a server, which cannot train; appoint a node or an observer. `atoll host "
+            "--verbose` prints the id of the server's observer"
         )
     if not phase.manifest.admits(peer):
         raise UsageError(
@@ -118,22 +118,22 @@ async def _explain(steering: Steering, proposal: Proposal, names: Mapping[str, s
     proposal.notes.append(_describe_rules(after, names))
     if auditor and auditor != before.audit.auditor:
         proposal.warnings.append(
-            f"you must trust the machine of {label_of(auditor, names)}, because it can flag any member"
-            f"{' and remove it' if after.removes_failed else ''}. Anybody can choose a name, so check the id"
+            f"you must trust the machine of {label_of(auditor, names)}, because it can flag any "
+            f"node{' and remove it' if after.removes_failed else ''}. Anybody can choose a name, so check the id"
         )
         if not any(record.peer == auditor for record in steering.records):
-            proposal.warnings.append("that peer is not present, and nobody is audited until it is")
+            proposal.warnings.append("that auditor is not present, and nobody is audited until it is")
         if any(record.peer == auditor and record.state in TRAINERS for record in steering.records):
             proposal.notes.append("a node audits on one CPU thread, with a second copy of the model in its RAM")
 
     named = named_peers(await steering.audit_book() or AuditBook(), proposal.phase)
-    members = several(len(named), "flagged member")
+    members = several(len(named), "flagged node")
     if named and after.removes_failed and not before.removes_failed:
         proposal.notes.append(f"this removes {members}; `atoll run bans` lists them")
     elif named and not auditor and after.access.admit == "earned":
         proposal.notes.append(
             f"of {members}, those with an invitation can join again. Strangers stay out until `atoll run unban` "
-            "pardons them, which also restores a member's credit"
+            "pardons them, which also restores a node's credit"
         )
     elif named and before.removes_failed and not after.removes_failed:
         proposal.notes.append(f"{members} can join again; `atoll run unban` also restores their credit")
@@ -153,10 +153,10 @@ def _describe_rules(manifest: Manifest, names: Mapping[str, str]) -> str:
         outcome = "only flagged, because the run has an access list"
     else:
         outcome = f"only flagged; `{COMMAND} --remove` removes them too"
-    rules = f"{label_of(audit.auditor, names)} audits. Members that keep failing are {outcome}"
+    rules = f"{label_of(audit.auditor, names)} audits. Nodes that keep failing are {outcome}"
     if manifest.access.admit == "open":
         return rules
-    return f"{rules}. Unless it states false samples, an invited member only loses credit"
+    return f"{rules}. Unless it states false samples, an invited node only loses credit"
 
 
 async def read_audits(text: str, folder: Path, timeout: float, *, quiet: bool, key: Path | None) -> dict[str, Any]:
@@ -189,7 +189,7 @@ async def audits_of(client: RunClient, address: RunAddress, timeout: float) -> d
     manifest = phase.manifest
     book = await fetch_book(client, phase, address.peer_ids)
     if book is None:
-        raise NetworkError("no server told what the audits have found; check that the bootstrap peer is up")
+        raise NetworkError("no server told what the audits have found; check that the server is up")
     names = await fetch_names(client.transport, address.peer_ids, min(timeout, PATIENCE))
     activity = book.activity(phase)
     active_at = book.active_at(phase)

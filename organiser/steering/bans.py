@@ -54,12 +54,12 @@ def find_peer(text: str, names: Mapping[str, str], hint: str) -> str:
 
     found = sorted(filter(fits, names))
     if not found:
-        raise UsageError(f"no peer has the name or id {text[:64]!r}; {hint}")
+        raise UsageError(f"no node has the name or id {text[:64]!r}; {hint}")
     if len(found) > 1:
         listed = ", ".join(label_of(peer, names) for peer in found[:LISTED])
         if len(found) > LISTED:
             listed += ", …"
-        raise UsageError(f"{text[:64]!r} fits {len(found)} peers: {listed}; give the id of one")
+        raise UsageError(f"{text[:64]!r} fits {len(found)} nodes: {listed}; give the id of one")
     return found[0]
 
 
@@ -90,31 +90,31 @@ async def propose_ban(
     failing = named_peers(await steering.audit_book() or AuditBook(), phase)
     names = dict.fromkeys([*banned, *failing, *phase.manifest.access.peers, *(lie.peer for lie in lies)], "")
     names |= remembered | present
-    named = [find_peer(text, names, "`atoll status` shows the run's peers") for text in wanted]
+    named = [find_peer(text, names, "`atoll status` shows the run's nodes") for text in wanted]
     reports = await _reports(steering)
     boxes = {peer: box for report in reports for peer, box in report.boxes.items()}
     peers = list(dict.fromkeys(boxes.get(peer) or phase.manifest.box_of(peer, transport.passes) for peer in named))
     for peer in peers:
         if peer in bootstrap or peer == phase.first.owner:
             raise UsageError(
-                f"{label_of(peer, names)} is the owner or a bootstrap peer of the run, and cannot be banned; "
-                "`atoll run set --peer` replaces bootstrap peers"
+                f"{label_of(peer, names)} is the organiser or a server of the run, and cannot be banned; `atoll run "
+                "set --peer` replaces servers"
             )
     tickets = _open_tickets(steering, peers)
     closed = list(tickets) if closes else []
     peers = [peer for peer in peers if peer not in banned]
     if not peers and not closed:
-        raise UsageError("every peer that you specify is banned already; `atoll run bans` lists them")
+        raise UsageError("every node that you specify is banned already; `atoll run bans` lists them")
     steps = sorted(((step, peer) for one in reports for peer, step in one.first_steps.items()), reverse=True)
     first_steps = {peer: step for step, peer in steps if peer in peers}
     influence = Influence.of_all(report.influence for report in reports)
     proposal = await steering.set_bans([*banned, *peers, *(ticket.key for ticket in closed)], to)
     proposal.reason = reason
     proposal.notes += [f"ban {label_of(peer, names)}" for peer in peers]
-    proposal.notes += [f"close ticket {ticket.id}; its other users stay" for ticket in closed]
+    proposal.notes += [f"close invitation {ticket.id}; its other users stay" for ticket in closed]
     for peer in peers:
         if peer not in names and peer not in first_steps:
-            proposal.warnings.append(f"no peer of the run is known to have the id {peer}")
+            proposal.warnings.append(f"no node of the run is known to have the id {peer}")
     ways_back = _ways_back(phase, {} if closes else tickets, names)
     proposal.warnings += ways_back
     lie_steps = _lie_steps(phase, lies)
@@ -145,9 +145,9 @@ async def propose_unban(steering: Steering, wanted: Sequence[str]) -> Proposal:
     named = [peer for peer, record in records.items() if record.has_lost_credit]
     remembered = await fetch_names(steering.client.transport, steering.bootstrap(), PATIENCE)
     names = {peer: remembered.get(peer, "") for peer in (*banned, *named)}
-    hint = "`atoll run bans` lists the banned peers"
+    hint = "`atoll run bans` lists the banned nodes"
     if book is None:
-        hint += ". No server has told whom the auditor has flagged; check that the bootstrap peer is up"
+        hint += ". No server has told whom the auditor has flagged; check that the server is up"
     peers = list(dict.fromkeys(find_peer(text, names, hint) for text in wanted))
     if strangers := [peer for peer in peers if peer not in names]:
         raise UsageError(f"{strangers[0]} is not banned; {hint}")
@@ -205,7 +205,7 @@ def _ways_back(phase: Phase, tickets: Mapping[Ticket, tuple[list[str], int]], na
     if phase.manifest.access.admit == "open":
         return [
             "anybody can join this run, so a banned volunteer can return under a new identity. Only an access list "
-            f"(`atoll run set ADDRESS {KEY} access.admit=list access.peers=…`) or a run with tickets prevents that"
+            f"(`atoll run set ADDRESS {KEY} access.admit=list access.peers=…`) or a run with invitations prevents that"
         ]
     return [
         f"the invitation of {', '.join(label_of(peer, names) for peer in holders)} has {several(left, 'use')} left, so "
@@ -241,7 +241,7 @@ async def _advise(
     reached, notes = proposal.outer_step, proposal.notes
     if not reached or not proposal.fields["peers"]:
         return
-    older = "" if is_complete else ", as far as the commits that could be fetched show"
+    older = "" if is_complete else ", as far as the rounds that could be fetched show"
     merged, of_model = proposal.fields["merged_share"], proposal.fields["model_share"]
     if merged is not None and (first is None or first < reached):
         notes.append(f"{merged:.1%} of the banned work has passed clipping, and is {of_model:.1%} of the model's work")
@@ -256,7 +256,7 @@ async def _advise(
         notes.append(f"the model contains no banned work up to outer step {reached}, so there is nothing to undo")
         return
     else:
-        notes.append("banned work may be in commits that could not be fetched; `atoll verify --json` shows first_step")
+        notes.append("banned work may be in rounds that could not be fetched; `atoll verify --json` shows first_step")
     if lied is not None and lied < reached and (first is None or lied > first):
         step = await steering.restorable(lied)
         notes.append(

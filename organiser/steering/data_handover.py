@@ -26,11 +26,11 @@ async def check_sharing(transport: Transport, owner: Signer, settings: Manifest,
         try:
             is_shared |= (await ask_terms(transport, owner, settings, peer)).is_sharing
         except TransportError as error:
-            warnings.append(f"the bootstrap peer {peer} cannot be given the new data: {error}")
+            warnings.append(f"the server {peer} cannot be given the new data: {error}")
     if DataConfig.from_table(settings.data).source in LOCAL and not is_shared:
         warnings.append(
-            "no bootstrap peer shares data, so a node can follow only if its own copy holds the new files; first "
-            "restart the server with `atoll bootstrap --share-data`"
+            "no server shares data, so a node can follow only if its own copy holds the new files; first restart the "
+            "server with `atoll bootstrap --share-data`"
         )
     return warnings
 
@@ -75,8 +75,8 @@ async def hand_over(
     for peer in peers:
         try:
             if await upload(transport, owner, settings, peer, folder, copy, on_progress):
-                say(f"the bootstrap peer {peer} shares the new data")
+                say(f"the server {peer} shares the new data")
         except TransportError as error:
             failures.append(str(error))
     if len(failures) == len(peers):
-        raise NetworkError(f"nothing was signed, because no bootstrap peer took the new data: {'; '.join(failures)}")
+        raise NetworkError(f"nothing was signed, because no server took the new data: {'; '.join(failures)}")

@@ -95,17 +95,19 @@ def describe_expiring(expiring: Sequence[Expiry], end: int | None, now: float) -
     for ticket in tickets[:NAMED]:
         label = f" ({printable(ticket.label)})" if ticket.label else ""
         warnings.append(
-            f"ticket {ticket.id}{label}, used by {several(ticket.used, 'peer')}, expires at "
+            f"invitation {ticket.id}{label}, used by {several(ticket.used, 'node')}, expires at "
             f"{format_time(ticket.expires)}, {when}; replace it with `atoll ticket issue`"
         )
     if len(tickets) > NAMED:
-        warnings.append(f"the same holds for {several(len(tickets) - NAMED, 'more ticket')}; see `atoll ticket list`")
+        warnings.append(
+            f"the same holds for {several(len(tickets) - NAMED, 'more invitation')}; see `atoll ticket list`"
+        )
     for delegation in (expiry for expiry in expiring if expiry.kind == "delegation"):
         seconds = min((end or now) - now, MAX_PREDICTED)
         days = math.ceil(max(2 * seconds, UNKNOWN_END) / DAY)
         warnings.append(
-            f"the server's permission to anchor lasts only until "
-            f"{format_time(delegation.expires)}, {when}; renew it with `atoll anchor delegate ADDRESS --key KEYFILE "
-            f"--to {delegation.id} --days {days}`, and keep any --pause-on-divergence"
+            f"the server's permission to sign the history lasts only until {format_time(delegation.expires)}, {when}; "
+            f"renew it with `atoll anchor delegate ADDRESS --key KEYFILE --to {delegation.id} --days {days}`, and "
+            "keep any --pause-on-divergence"
         )
     return warnings

@@ -117,7 +117,7 @@ def check_owner(manifest: Manifest, owner: Signer, key: Path) -> None:
     if owner.peer_id != manifest.owner:
         raise UsageError(
             f"{key} is the key of {owner.peer_id}, and the run {manifest.name} belongs to {manifest.owner}; only its "
-            "owner can steer it"
+            "organiser can steer it"
         )
 
 
@@ -254,7 +254,7 @@ class Steering:
         """Return whose word the last result of :meth:`bases` rests on, or why it may lack some of the run's work."""
         warnings = [self._finder.warning] if self._finder.warning else []
         if self._ignores_removed and self._books.get(self._log.newest.id) is None:
-            warnings.append("no server has told whom the auditor has removed, so such peers may vouch for this state")
+            warnings.append("no server has told whom the auditor has removed, so such nodes may vouch for this state")
         return warnings
 
     # --- proposals
@@ -438,7 +438,7 @@ class Steering:
         proposal.check(self._transport.wall())
         proposal.warnings += self.state_warnings()
         if kind == "stop":
-            proposal.notes.append("the nodes exit, so afterwards only an archive or an observer can serve the weights")
+            proposal.notes.append("the nodes exit, so afterwards only a server or an observer can serve the weights")
         return proposal
 
     async def announce(self, text: str, min_version: str) -> Message:
@@ -525,7 +525,7 @@ class Steering:
         admitted = [peer for peer in self._nodes(self._records) if settings.admits(peer, self._transport.passes)]
         nodes = len(admitted) // settings.stages.count
         if nodes < settings.round.quorum and proposal.changes().keys() & QUORUM_KEYS:
-            proposal.warnings.append(f"a round needs {settings.round.quorum} peers, and {nodes} are present")
+            proposal.warnings.append(f"a round needs {settings.round.quorum} nodes, and {nodes} are present")
         if proposal.has_new_data:
             peers = self.bootstrap(change.peers)
             proposal.warnings += await check_sharing(self._transport, self._owner, settings, peers)
@@ -592,7 +592,7 @@ class Steering:
         lost = [peer for peer in peers if peer not in (*heard, *listed, *signed)]
         banned = [peer for peer in (*settings.access.banned, *lost) if peer not in listed]
         proposal.settings = settings.replace(access={"banned": banned})
-        proposal.warnings += [f"the bootstrap peer {peer} does not answer" for peer in sorted(listed - heard.keys())]
+        proposal.warnings += [f"the server {peer} does not answer" for peer in sorted(listed - heard.keys())]
         dropped = signed - listed
         proposal.notes += [f"remove the server {peer}" for peer in (*sorted(dropped), *lost)]
         proposal.warnings += [f"{peer} is running; list it to keep it" for peer in dropped & heard.keys()]
@@ -623,7 +623,7 @@ class Steering:
             reached = max(confirmed, self._finder.committed_step)
             if doubt := await self._doubt(bases, reached):
                 raise NetworkError(
-                    f"the peers that answer confirm only outer step {confirmed}, {doubt}; start an archive or "
+                    f"those that answer confirm only outer step {confirmed}, {doubt}; start a server or "
                     f"{self._finder.quorum_in_words()} with newer state folders, or give up any later steps with "
                     f"{rewind_command(self.phase, confirmed, names_settings=True)}"
                 )
@@ -660,7 +660,7 @@ class Steering:
         if phase.state != "running":
             return ""
         if (claimed := min(map(_claimed_step, self._records))) > reached + 1 + phase.manifest.round.in_flight:
-            return f"although peers claim {claimed}"
+            return f"although some claim {claimed}"
         is_start = not any(base.head.height for base in bases)
         # A stranger can forge an ending, so it does not count against nodes that are training.
         is_idle = is_start or not any(r.state in ("training", "averaging") for one in self._records for r in one)
@@ -719,7 +719,9 @@ class Steering:
         given = await self._publish()
         if self._log.newest.owners is not phase:
             raise UsageError("another change was signed at the same time, and has won; see `atoll run history`")
-        say(f"signed change {phase.number} at outer step {phase.outer_step}; {several(len(given), 'peer')} took it")
+        say(
+            f"signed change {phase.number} at outer step {phase.outer_step}; {several(len(given), 'participant')} took it"
+        )
         nodes = frozenset(peer for peer in nodes if phase.manifest.admits(peer, self._transport.passes))
         observers = {record.peer for record in self.records if record.state == "observing"}  # They join a phase too.
         followed = await self._wait_for(nodes, phase, wait, nodes_in) - (observers - nodes)
@@ -727,7 +729,7 @@ class Steering:
         if nodes | followed:
             say(f"{len(followed)} of {several(len(nodes | followed), 'node')} followed{rest}")
         elif phase.state == "running" and proposal.is_after_end:
-            say("nodes exited when the run ended, unless they have --follow; ask their owners to start them again")
+            say("nodes exited when the run ended, unless they have --follow; ask their volunteers to start them again")
         else:
             say("no node is present; nodes follow when they start")
         return fields | {"given_to": len(given), "nodes": len(nodes | followed), "followed": len(followed)}
@@ -766,7 +768,9 @@ class Steering:
         given, nodes = await self._publish(), self._nodes(self._records)
         followed = nodes.intersection(given)
         rest = "; the others get it from them" if nodes - followed else ""
-        say(f"{several(len(given), 'peer')} took it, among them {len(followed)} of {several(len(nodes), 'node')}{rest}")
+        say(
+            f"{several(len(given), 'participant')} took it, among them {len(followed)} of {several(len(nodes), 'node')}{rest}"
+        )
         return {"given_to": len(given), "nodes": len(nodes), "followed": len(followed)}
 
     async def _secure(self, bases: Sequence[Base]) -> None:
@@ -775,8 +779,8 @@ class Steering:
             holders = self._finder.holders(base)
             if holders and not await fetch_phases(self._transport, self._log, holders, min(self.timeout, 10.0)):
                 raise NetworkError(
-                    f"no peer that has the state of outer step {base.head.outer_step} has confirmed the change; "
-                    "look at `atoll run history` before you try again"
+                    f"nobody who has the state of outer step {base.head.outer_step} has confirmed the change; look at "
+                    "`atoll run history` before you try again"
                 )
 
     async def _publish(self) -> list[PeerId]:
@@ -785,8 +789,8 @@ class Steering:
         if given := [peer for peer, summary in held.items() if summary.phase == self._log.newest.id]:
             return given
         raise NetworkError(
-            "no peer has confirmed the record; check that the bootstrap peer is up, and look at `atoll run history` "
-            "before you try again"
+            "nobody has confirmed the record; check that the server is up, and look at `atoll run history` before you "
+            "try again"
         )
 
     async def _wait_for(

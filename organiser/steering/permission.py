@@ -161,7 +161,7 @@ async def tune_as_server(
     ends = steering.client.transport.now() + steering.timeout
     while (newest := (await steering.client.phases(steering.timeout)).newest) is phase:
         if steering.client.transport.now() > ends:
-            raise NetworkError("too few members have consented in time")
+            raise NetworkError("too few nodes have consented in time")
         await asyncio.sleep(POLL_EVERY)
     if not any(later.transition == transition for later in newest.line[phase.number + 1 :]):
         raise NetworkError("another change was made at the same time, and has won")
@@ -206,4 +206,4 @@ async def _submit(steering: Steering, server: PeerId, proposal: bytes, base: Bas
             if answer.signature:
                 return
             refusals.append(answer.refusal)
-    raise NetworkError(f"no peer has taken up the change: {'; '.join(refusals)}")
+    raise NetworkError(f"nobody has taken up the change: {'; '.join(refusals)}")

@@ -219,8 +219,8 @@ class Proposal:
         self.transition(now)
         if self.kind != "rewind" and self.phase.number == self.outer_step == 0:  # A new identity looks like a new run.
             self.warnings.append(
-                "no peer has a commit, so the run continues from outer step 0. If its server replaces a lost one, "
-                "that abandons all earlier work; start a node that has the state first"
+                "nobody has a signed round, so the run continues from outer step 0. If its server replaces a lost "
+                "one, that abandons all earlier work; start a node that has the state first"
             )
         if self.upgrade is not None:
             self.warnings.append(OLD_NODES_WARNING)
@@ -401,7 +401,7 @@ class Upload:
 
     def describe(self) -> list[str]:
         """Return the lines of the preview."""
-        return [f"{self.phase.first.name} has this data already; give it to the bootstrap peers again"]
+        return [f"{self.phase.first.name} has this data already; give it to the servers again"]
 
     def to_json(self) -> dict[str, Any]:
         fields = {"run_id": self.phase.first.run_id.hex(), "action": "upload", "phase": self.phase.number}

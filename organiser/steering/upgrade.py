@@ -26,7 +26,8 @@ REPORT_EVERY = 30.0
 SLOWEST_DOWNLOAD = 250_000
 """Bytes per second. An archive gets about an hour for each GB of state."""
 OLD_NODES_WARNING = (
-    "nodes of earlier releases exit with code 8 until their volunteers update atoll, and such servers stop archiving"
+    "nodes of earlier releases exit with code 8 until their volunteers update atoll, and such servers stop copying "
+    "the run"
 )
 WIDER_PERMISSION_WARNING = (
     "the server's permission to tune the run now also covers the learning rates, the weight decay and the outer step, "
@@ -103,13 +104,13 @@ async def await_archive(
         patience = timeout + size / SLOWEST_DOWNLOAD if all(map(finder.holders, bases)) else timeout
         if now - advanced_at >= patience:
             raise NetworkError(
-                f"the archive has not reached outer step {wanted} and does not advance, so nothing was signed; update "
-                "and restart the server, check that it reaches the nodes, or give up the later steps with "
-                f"`atoll run upgrade --rewind {archived}`"
+                f"the server's copy of the run has not reached outer step {wanted} and does not advance, so nothing "
+                "was signed; update and restart the server, check that it reaches the nodes, or give up the later "
+                f"steps with `atoll run upgrade --rewind {archived}`"
             )
         if now >= report_at:
             report_at = now + REPORT_EVERY
-            say(f"waiting for the archive, which has outer step {archived} of {wanted}")
+            say(f"waiting for the server, which has outer step {archived} of {wanted}")
         await asyncio.sleep(POLL_EVERY)
 
 

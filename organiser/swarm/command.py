@@ -402,7 +402,7 @@ def _watch(run: _Run, header: table.Header, manifest: Manifest, plan: Plan) -> b
                 return False  # Nothing can change any more, so do not wait for the nodes to give up.
             if not warned and now - last_commit > patience and ended is None:
                 warned = True
-                run.say(f"no commit for {now - last_commit:.0f} s; the nodes' output is in {run.out}/node-*/output.log")
+                run.say(f"no round for {now - last_commit:.0f} s; the nodes' output is in {run.out}/node-*/output.log")
             if all(child.code is not None for child in nodes):
                 ended = ended or now
                 observer = run.family.children["observer"]

@@ -51,8 +51,8 @@ def start_bootstrap(
         if time.monotonic() > deadline:
             said = f"; its last output was: {words}" if (words := child.last_words()) else ""
             raise ResourceError(
-                f"the bootstrap peer printed no address within {START_PATIENCE:.0f} s{said}; try again when this "
-                "machine is less busy"
+                f"the server printed no address within {START_PATIENCE:.0f} s{said}; try again when this machine is "
+                "less busy"
             )
     return file.read_text("utf-8").strip()
 

@@ -167,7 +167,7 @@ def summary(report: Mapping[str, Any]) -> list[str]:
             )
         )
     if report["lone_commits"]:
-        lines.append(f"single-peer commits: {len(report['lone_commits'])}")
+        lines.append(f"rounds of a single node: {len(report['lone_commits'])}")
     if report["void_rosters"]:
         lines.append(f"aborted rounds: {len(report['void_rosters'])}")
     expected = (0, None, 130) if report["interrupted"] else (0, None)

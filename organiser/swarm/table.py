@@ -77,7 +77,7 @@ def few(ledger: Ledger) -> list[str]:
     said = [row.missing for row in ledger.rows.values() if row.missing and row.exit_code is None]
     parts = [f"below its quorum: {said[0]}"] if said else []
     if ledger.commits and ledger.commits[max(ledger.commits)].lone:
-        parts.append("the last commit was made by a single peer")
+        parts.append("the last round was made by a single node")
     return parts
 
 

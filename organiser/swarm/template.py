@@ -61,7 +61,7 @@ def template(options: SwarmOptions) -> Manifest:
                 "start more nodes, or lower the quorum"
             )
         if manifest.access.admit in ("list", "earned"):
-            warn(["[access] has no effect in a local swarm, which admits any peer on this machine"], options.manifest)
+            warn(["[access] has no effect in a local swarm, which admits any node on this machine"], options.manifest)
         # The nodes of this swarm get new identities, which no list of peers can contain.
         return manifest.replace(access={"admit": "open", "peers": []})
     draft = options.draft
@@ -70,7 +70,7 @@ def template(options: SwarmOptions) -> Manifest:
     if draft.values.get("round.quorum", 1) > lanes:
         raise UsageError(f"round.quorum exceeds the {lanes} that --nodes {options.nodes} can reach; start more nodes")
     if data_paths(draft) == ["private"] or draft.values.get("access.admit", "open") != "open":
-        raise UsageError("a local swarm admits any peer and shares its data; leave out access.admit or data.source")
+        raise UsageError("a local swarm admits any node and shares its data; leave out access.admit or data.source")
     draft, context_notes = with_fitted_context(draft)
     for line in context_notes.lines:
         print(line, file=sys.stderr)

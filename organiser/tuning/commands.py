@@ -130,7 +130,7 @@ async def examine(
     snapshot = await client.read(timeout)
     phase = snapshot.phase
     if phase is None:
-        raise NetworkError("no peer has told the run's settings; check that the bootstrap peer is up")
+        raise NetworkError("nobody has told the run's settings; check that the server is up")
     if phase.needs_upgrade:
         line = f"Nothing can be advised now, because {UPGRADE_ADVICE}."
         return Verdict(phase, [line], report.no_advice(line)), None
@@ -301,4 +301,4 @@ async def _epoch_reader(client: RunClient, survey: Survey, folder: Path, goal: G
 
 def _how_to_apply(goal: Goal) -> list[str]:
     same_options = "" if goal == NO_GOAL else " and the same options"
-    return [f"The owner can sign this with `atoll run tune ADDRESS --key owner.key`{same_options}."]
+    return [f"The organiser can sign this with `atoll run tune ADDRESS --key owner.key`{same_options}."]

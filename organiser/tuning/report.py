@@ -438,7 +438,7 @@ def _clipping(survey: Survey) -> str:
     """Say why arrived work does not count. A higher allowance would multiply the harm that a suspect does."""
     suspected = {row["peer"] for row in survey.suspects}
     if suspected:
-        return f"clipped or above the allowance, and {several(len(suspected), 'peer')} may be faulty or dishonest"
+        return f"clipped or above the allowance, and {several(len(suspected), 'node')} may be faulty or dishonest"
     limits = {limit for row in survey.testimony.window.commits for _, limit in row.counted.values()}
     if "speed" in limits:
         return "clipped or above the allowance; for fast nodes that you trust, see `atoll ticket issue --speed`"
@@ -448,9 +448,9 @@ def _clipping(survey: Survey) -> str:
 def _suspects(tuning: Tuning) -> list[str]:
     """Name the peers whose work harms the run, and the commands that remove them."""
     rows = tuning.forecaster.survey.suspects
-    lines = [f"The peer {row['name'] or row['peer']} {row['finding']}." for row in rows]
+    lines = [f"The node {row['name'] or row['peer']} {row['finding']}." for row in rows]
     if commands := list(dict.fromkeys(row["command"] for row in rows if row["command"])):
-        lines += ["No setting fixes that. To remove such a peer, run", *(f"  {command}" for command in commands)]
+        lines += ["No setting fixes that. To remove such a node, run", *(f"  {command}" for command in commands)]
     return lines
 
 
@@ -459,7 +459,7 @@ _LIMITS = {
     "download": "their downlinks",
     "daemon": "their hosts",
     "relay": "the server's relay",
-    "helper": "the server's helper",
+    "helper": "the server's averaging",
 }
 
 

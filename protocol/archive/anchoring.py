@@ -63,7 +63,7 @@ class Anchoring:
             try:
                 warning = await self._turn(candidate)
             except AtollError as error:
-                warning = f"the archive does not anchor: {error}"
+                warning = f"the server does not sign the history: {error}"
             if warning and warning != self._warned:
                 self._events("warning", message=warning)
             self._warned = warning
@@ -87,9 +87,9 @@ class Anchoring:
         check_grant(given, peer.signer, peer.manifest.first.run_id, peer.manifest.owner)
         delegation, known = given.delegation, self._anchors.newest
         if now >= delegation.expires:
-            return f"the archive does not anchor, because its delegation has expired; {RENEW}"
+            return f"the server does not sign the history, because its delegation has expired; {RENEW}"
         if known is not None and not peer.anchor_tracker.holds(peer.head.id):
-            return "the archive does not anchor, because its chain is not known to contain the newest anchor"
+            return "the server does not sign the history, because its copy is not known to contain what was last signed"
         # The commit is anchored again under a renewed delegation, or newcomers would reject it after the old one ends.
         is_new = known is None or candidate.height > known.head.height
         is_renewed = known is not None and candidate == known.head and known.number < delegation.issued
@@ -99,9 +99,12 @@ class Anchoring:
                 return ""
             anchor = Anchor(peer.manifest.run_id, min(next_number(known, now), delegation.expires), candidate)
             if not self._anchors.learn_delegated(sign_delegated(anchor, given, peer.signer), peer.signer.peer_id):
-                return "the archive does not anchor, because a later delegation or anchor of the owner is in force"
+                return (
+                    "the server does not sign the history, because a later delegation or signature of the organiser "
+                    "is in force"
+                )
         left = min(WARN_BEFORE, (delegation.expires - delegation.issued) // 4)
-        return f"the archive's delegation expires soon; {RENEW}" if delegation.expires - now < left else ""
+        return f"the server's delegation expires soon; {RENEW}" if delegation.expires - now < left else ""
 
     def _is_ancestor(self, head: Head) -> bool:
         own = self._peer.head

@@ -113,7 +113,7 @@ class History:
             yield
         except (*REFUSED, OSError) as error:
             if not self._is_failing:
-                self._warn(f"the archive's history was not saved: {error}")
+                self._warn(f"the run's history was not saved: {error}")
             self._is_failing = True
         else:
             self._is_failing = False

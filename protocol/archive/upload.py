@@ -213,8 +213,8 @@ async def _answer[T](stream: Stream, kind: type[T]) -> T:
     except PeerMisbehaved:
         return decode(frame, kind, stream.peer)
     raise ResourceError(
-        f"the bootstrap peer {stream.peer} cannot store the files: {printable(failed.reason)}; make room in its state "
-        "folder, or copy the data into the PATH of its --share-data"
+        f"the server {stream.peer} cannot store the files: {printable(failed.reason)}; make room in its state folder, "
+        "or copy the data into the PATH of its --share-data"
     )
 
 

@@ -533,14 +533,14 @@ class HivemindTransport(Transport):
             reasons = list(self.seed_status().values())
             # For a different peer, run or version, and for a wrong MTU, the reason already includes the remedy.
             known = all(any(sign in reason for sign in (" answers: ", "MTU")) for reason in reasons)
-            check = "that the address is current, that the bootstrap peer is running, and that no firewall blocks it"
+            check = "that the address is current, that the server is running, and that no firewall blocks it"
             advice = "" if known else f". Check {check}{unset_proxy_advice()}"
             if not known and await self._discovery.may_lack_shortcut():
                 advice += ". In the server's own home, first give `atoll node` the page's local URL (docs/host.md)"
             if any("x509" in reason for reason in reasons):
                 advice = ". Its certificate is not trusted; docs/reference/node.md says how to add a private authority"
             raise NetworkError(
-                f"no peer of the run could be reached within {timeout:g} s: {'; '.join(reasons)}{advice}"
+                f"nobody in the run could be reached within {timeout:g} s: {'; '.join(reasons)}{advice}"
             ) from None
 
     async def first_answers(self, peers: Collection[PeerId], timeout: float) -> dict[PeerId, str]:

@@ -407,8 +407,8 @@ class TicketAdmission(Admission):
             if self._transport.now() >= ends:
                 why = "; ".join(reasons.values()) or "the organiser has removed those that it lists"
                 raise NetworkError(
-                    f"no bootstrap peer checked the ticket within {timeout:g} s: {why}. "
-                    "One of them must be running when a ticket is first used"
+                    f"no server checked the invitation within {timeout:g} s: {why}. One of them must be running when "
+                    "an invitation is first used"
                 )
             await asyncio.sleep(1.0)
 

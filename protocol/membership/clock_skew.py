@@ -162,7 +162,7 @@ class ClockWatch:
                 f"{len(offsets)} peers; using their time. Set the system clock, for example with NTP"
             )
         else:
-            self._warn("this machine's wall clock agrees with other peers again; using it")
+            self._warn("this machine's wall clock agrees with other nodes again; using it")
         self._corrected()
         return True
 

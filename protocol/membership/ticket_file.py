@@ -39,14 +39,14 @@ class TicketFile:
 
     def load(self, book: TicketBook, warn: Callable[[str], None]) -> Badge | None:
         """Add the stored entries to ``book``, and return the peer's own badge. Damage is reported to ``warn``."""
-        fix = "they are fetched from other peers again, and a node may need its invitation"
+        fix = "they are fetched from other nodes again, and a node may need its invitation"
         try:
             data = self._read()
             if data is None:
                 return None
             stored = decode(data, _Stored)
         except (OSError, PeerMisbehaved) as error:
-            warn(f"the tickets in {self._path} cannot be read ({getattr(error, 'strerror', 'damaged')}); {fix}")
+            warn(f"the invitations in {self._path} cannot be read ({getattr(error, 'strerror', 'damaged')}); {fix}")
             return None
         damaged: list[Entry] = []
         own_badge = [] if stored.badge is None else [stored.badge]
@@ -56,7 +56,7 @@ class TicketFile:
             except PeerMisbehaved:
                 damaged.append(entry)
         if damaged:
-            warn(f"some of the tickets in {self._path} are damaged; {fix}")
+            warn(f"some of the invitations in {self._path} are damaged; {fix}")
         return None if stored.badge in damaged else stored.badge
 
     def save(self, seat: Badge | None, entries: list[Entry]) -> None:
@@ -112,7 +112,9 @@ class TicketSaver:
                 await self._transport.offload(self._file.save, badge, entries)
             except OSError as error:
                 if self._can_save:
-                    self._warn(f"the run's tickets could not be saved, and this is retried: {error.strerror or error}")
+                    self._warn(
+                        f"the run's invitations could not be saved, and this is retried: {error.strerror or error}"
+                    )
                 self._is_saved = False
                 self._can_save = False
             else:

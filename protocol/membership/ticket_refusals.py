@@ -43,20 +43,20 @@ def refusal_of(reason: Reason, manifest: Manifest, ticket: Ticket | None) -> Tic
     run = f"the run {manifest.name}"
     fix = "ask the organiser for a new invitation or link"
     if ticket is None or reason == "missing":
-        text = f"{run} admits only peers with a ticket, and none was given"
-        fix = "use an invitation from its organiser in place of the run address (`atoll ticket issue` makes one)"
+        text = f"{run} admits only nodes with an invitation, and none was given"
+        fix = "use one from its organiser in place of the run address (`atoll ticket issue` makes one)"
     elif reason == "foreign":
-        text = f"ticket {ticket.id} was not issued for {run} and its bootstrap peers"
+        text = f"invitation {ticket.id} was not issued for {run} and its servers"
     elif reason == "revoked":
-        text = f"ticket {ticket.id} was revoked by the organiser of {run}"
+        text = f"invitation {ticket.id} was revoked by the organiser of {run}"
     elif reason == "expired":
-        text = f"ticket {ticket.id} expired on {format_time(ticket.expires)}"
+        text = f"invitation {ticket.id} expired on {format_time(ticket.expires)}"
     elif ticket.uses:
         admitted = f"{ticket.uses} other identities, or was closed" if ticket.uses > 1 else "another identity"
-        text = f"ticket {ticket.id} is used up: it has admitted {admitted}"
+        text = f"invitation {ticket.id} is used up: it has admitted {admitted}"
         fix = f"start with the --state folder that has used it before, or {fix}"
     else:
-        text = f"ticket {ticket.id} admits no identity, and serves only for `atoll status` and `atoll export`"
+        text = f"invitation {ticket.id} admits no node, and serves only for `atoll status` and `atoll export`"
     error = TicketRefused(f"{text}; {fix}")
     error.reason = reason
     return error

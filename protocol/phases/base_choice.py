@@ -122,16 +122,16 @@ class BaseFinder:
                 return claimed
         if bases is None:
             raise NetworkError(
-                f"no peer that answers proves the run's current state; start an archive or {self.quorum_in_words()} "
-                f"with the state folders that have it; {rewind_command(self._phase)} continues from an earlier one"
+                f"nobody who answers proves the run's current state; start a server or {self.quorum_in_words()} with "
+                f"the state folders that have it; {rewind_command(self._phase)} continues from an earlier one"
             )
         if self.committed_step or _has_commit(offered[steps[0]][0] for offered in chains):
             self._warn_of_few_nodes(bases)
         elif self.has_archive and self._phase.number and not self._has_node_answered():
             servers = _named(self._servers_offering(bases))
             self.warning = (
-                f"no node has answered, so it is the word of {servers} alone that nothing has been committed since "
-                f"outer step {_step_of(bases)}"
+                f"no node has answered, so it is the word of {servers} alone that there has been no round since outer "
+                f"step {_step_of(bases)}"
             )
         return bases
 
@@ -164,9 +164,9 @@ class BaseFinder:
             all(map(self._is_rounds_behind, vouched, found, strict=False)) for found in tips.values()
         ):
             raise NetworkError(
-                f"signed commits lead to outer step {self.committed_step}, and the peers that answer prove only the "
-                f"state of {reached}; try again, start {self.quorum_in_words()} that trained it, or give up the later "
-                f"steps with {rewind_command(self._phase, reached)}"
+                f"signed rounds lead to outer step {self.committed_step}, and those that answer prove only the state "
+                f"of {reached}; try again, start {self.quorum_in_words()} that trained it, or give up the later steps "
+                f"with {rewind_command(self._phase, reached)}"
             )
         return None
 
@@ -195,7 +195,7 @@ class BaseFinder:
         step = _step_of(claimed)
         raise NetworkError(
             f"the state of outer step {step} is only the word of {_named(servers)}, which has supplied no signed "
-            f"commit; try again, start {self.quorum_in_words()} that trained it, or accept that word with "
+            f"round; try again, start {self.quorum_in_words()} that trained it, or accept that word with "
             f"{rewind_command(self._phase, step, names_settings=True)}"
         )
 
@@ -238,7 +238,7 @@ class BaseFinder:
         """Warn that only commits vouch for the chosen states. They do not show that there are no later ones."""
         cause = (
             f"too few nodes confirm the newest state, so the run continues from outer step {_step_of(chosen)}, which "
-            "signed commits attest"
+            "signed rounds attest"
         )
         advice = f"To keep any later work, first start {self.quorum_in_words()} that trained it"
         self.warning = ". ".join([cause, *remarks, advice])
@@ -249,7 +249,7 @@ class BaseFinder:
         if _step_of(chosen) < self.committed_step:
             remarks.append(f"The result of outer step {self.committed_step} was not checked, so it is trained again")
         if self.committed_step < self._phase.manifest.outer_steps:
-            remarks.append(f"That there are no later commits is the word of {_named([server])}")
+            remarks.append(f"That there are no later rounds is the word of {_named([server])}")
         if any(self._is_contradicted(base, [server]) for base in chosen):
             remarks.append(f"The server {server} offers another state, so it may be stolen or damaged")
         if remarks:
@@ -260,7 +260,7 @@ class BaseFinder:
         self.is_proven = False
         self.warning = (
             f"the state of outer step {_step_of(claimed)} is only the word of {_named(servers)}: neither a signed "
-            "commit nor enough nodes confirm it. A stolen server could choose any weights here"
+            "round nor enough nodes confirm it. A stolen server could choose any weights here"
         )
         return list(claimed)
 
@@ -319,10 +319,14 @@ class BaseFinder:
         choose = f"choose one of these: {describe_ranges(ranges)}"
         if outer_step in steps:
             raise UsageError(
-                f"outer step {outer_step} cannot be restored, because neither a signed commit nor enough nodes confirm "
-                f"it; start an archive or {self.quorum_in_words()} that trained it, or {choose}"
+                f"outer step {outer_step} cannot be restored, because neither a signed round nor enough nodes confirm "
+                f"it; start a server or {self.quorum_in_words()} that trained it, or {choose}"
             )
-        more = "" if answers else ". Nodes keep only their last checkpoints, and no archive has answered"
+        more = (
+            ""
+            if answers
+            else ". Nodes keep only their last checkpoints, and no server with the run's history has answered"
+        )
         raise UsageError(f"outer step {outer_step} cannot be restored; {choose}{more}")
 
     async def _restored(self, claims: Answers, outer_step: int, *, may_replay: bool) -> list[Base] | None:

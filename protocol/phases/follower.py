@@ -470,7 +470,7 @@ class PhaseFollower:
             peer.fetcher.inherit(self._prepared[peer.manifest.index].fetcher)
         if self._log.has_ended(peer.manifest) and not peer.store.seen.height and self.phase is not self._witnessed:
             message = (
-                "peers report that the run has finished, so this one waits for the final state. To train on, the "
+                "others report that the run has finished, so this one waits for the final state. To train on, the "
                 "organiser can use `atoll run extend`, or `atoll run rewind` if the report is false"
             )
             self._events("warning", **peer.manifest.event_fields, message=message)

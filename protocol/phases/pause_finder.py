@@ -52,15 +52,15 @@ class PauseFinder(BaseFinder):
             return offered
         if len(attested) < len(chains):
             raise NetworkError(
-                f"the pause claims a state at outer step {self._pause.outer_step}, and no node or commit shows where "
-                "the run really stands; start a node that was training then, or choose a step with "
+                f"the pause claims a state at outer step {self._pause.outer_step}, and no node or signed round shows "
+                "where the run really stands; start a node that was training then, or choose a step with "
                 f"{rewind_command(self._phase)}"
             )
         for base, proven in zip(attested, proofs, strict=True):
             self._check_not_withheld(base, proven)
-        self._compare_with_pause(attested, "signed commits attest")
+        self._compare_with_pause(attested, "signed rounds attest")
         if not any(peer in self._nodes for proven in proofs for peer in proven):
-            remark = "no node has answered, so only the server says that there are no later commits"
+            remark = "no node has answered, so only the server says that there are no later rounds"
             self.warning = f"{self.warning}; {remark}" if self.warning else remark
         return attested
 
@@ -109,7 +109,7 @@ class PauseFinder(BaseFinder):
         """Raise :class:`NetworkError` if the nodes that answer have missed rounds, whose work would be lost."""
         if len(attested) == len(offered) and all(map(self._is_rounds_behind, offered, attested, strict=False)):
             raise NetworkError(
-                f"the nodes that answer offer outer step {offered[0].head.outer_step}, although signed commits lead to "
+                f"the nodes that answer offer outer step {offered[0].head.outer_step}, although signed rounds lead to "
                 f"{attested[0].head.outer_step}; choose one of the two with {rewind_command(self._phase)}"
             )
 
@@ -123,7 +123,7 @@ class PauseFinder(BaseFinder):
         if is_behind and witnesses < self._phase.manifest.round.quorum:
             step = attested.head.outer_step
             raise NetworkError(
-                f"the pause claims outer step {self._pause.outer_step}, and the peers that answer prove only {step}; "
+                f"the pause claims outer step {self._pause.outer_step}, and those that answer prove only {step}; "
                 f"start the server, or {self.quorum_in_words()} that were training then, or give up the later steps "
                 f"with {rewind_command(self._phase, step)}"
             )

@@ -79,8 +79,8 @@ def _check_earned_admission(manifest: Settings) -> None:
         )
     if not manifest.audit.remove:
         raise ValueError(
-            'access.admit = "earned" needs audit.remove, or a stranger that fails its audits would keep its seat; '
-            f"set it, or {other}"
+            'access.admit = "earned" needs audit.remove, or a stranger that fails its audits would stay admitted; set '
+            f"it, or {other}"
         )
     if manifest.round.allowance != 1:
         raise ValueError(

@@ -417,7 +417,7 @@ def check_not_banned(manifest: Manifest, peer: str, passes: Passes | None = None
         ban = phase_of(manifest).bans[peer]
         why = f", with the reason: {ban.reason}" if ban.reason else ", and gave no reason"
         raise Banned(
-            f"the organiser of the run {manifest.name} banned this peer at outer step {ban.outer_step}{why}. If that "
+            f"the organiser of the run {manifest.name} banned this node at outer step {ban.outer_step}{why}. If that "
             f"is a mistake, ask them to lift the ban of {peer}"
         )
 

@@ -128,7 +128,7 @@ def _audit_changes(key: str, before: Any, after: Any) -> list[str]:
     if key == "audit.auditor":
         return [f"…{after[-6:]} audits" if after else "nobody audits"]
     if key == "audit.remove":
-        return [f"members that fail their audits are {'removed' if after else 'only flagged'}"]
+        return [f"nodes that fail their audits are {'removed' if after else 'only flagged'}"]
     added = [entry for entry in after or () if entry not in (before or ())]
     return [f"pardoned …{entry.partition('@')[0][-6:]}" for entry in added]
 
@@ -168,7 +168,7 @@ def describe_action(kind: str, outer_step: int, *, is_delegated: bool = False) -
     if is_delegated and kind == "set":
         return f"tuned at outer step {outer_step} by the server"
     did = "rewound to" if kind == "rewind" else f"{_VERBS.get(kind, kind)} at"
-    return f"{did} outer step {outer_step}" + (" by the archive" if is_delegated else "")
+    return f"{did} outer step {outer_step}" + (" by the server" if is_delegated else "")
 
 
 def phase_row(phase: Phase) -> PhaseRow:

@@ -127,7 +127,7 @@ def describe_suspects(rows: Iterable[Suspect]) -> list[str]:
         if row["pardon"]:
             pardons.append(row["pardon"])
     if commands:
-        lines += ["the organiser can remove such a peer with:", *commands]
+        lines += ["the organiser can remove such a node with:", *commands]
     if pardons:
-        lines += ["the organiser can void a member's failed audits with:", *pardons]
+        lines += ["the organiser can void a node's failed audits with:", *pardons]
     return lines

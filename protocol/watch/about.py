@@ -49,7 +49,7 @@ class Recruiting:
             )
         if (invited := self.invited()) is not None and manifest is not None:
             if not manifest.access.has_tickets:
-                raise UsageError(f"the run {manifest.name} takes no tickets; leave out --invitation")
+                raise UsageError(f"the run {manifest.name} takes no invitations; leave out --invitation")
             if invited.run_id != manifest.first.run_id:
                 raise UsageError("--invitation belongs to another run; make one with `atoll ticket issue`")
             assert invited.invitation is not None

@@ -208,8 +208,8 @@ class RunAddress:
             parsed = Multiaddr.parse(text)
             if parsed.peer is None:
                 raise AddressError(
-                    f"run address: expected the peer's id at the end of {text[:80]!r}, as in {_EXAMPLE}; "
-                    "without it another machine could pose as the bootstrap peer"
+                    f"run address: expected the peer's id at the end of {text[:80]!r}, as in {_EXAMPLE}; without it "
+                    "another machine could pose as the server"
                 )
             found.append(str(parsed))
         distinct = tuple(dict.fromkeys(found))

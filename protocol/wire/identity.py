@@ -267,9 +267,9 @@ def open_identity(path: Path) -> tuple[Ed25519Signer, str | None]:
         events.seek(max(events.seek(0, os.SEEK_END) - (1 << 16), 0))
         earlier = "".join(f" ({peer.decode()})" for peer in re.findall(rb'"peer":"(\w{52})"', events.read())[-1:])
     return signer, (
-        f"{path} was missing although this folder has been in use, so this peer has a new identity, {signer.peer_id}. "
-        f"Credit, access and addresses stay with the earlier one{earlier}; to return to it, stop this peer and restore "
-        "the file from a backup"
+        f"{path} was missing although this folder has been in use, so it has a new identity, {signer.peer_id}. "
+        f"Credit, access and addresses stay with the earlier one{earlier}; to return to it, stop this process and "
+        "restore the file from a backup"
     )
 
 

@@ -320,7 +320,7 @@ class Invitation:
         Raises:
             AddressError: The token is damaged. The message does not quote it.
         """
-        damaged = AddressError("invitation: its ticket is damaged or cut short; copy the whole invitation again")
+        damaged = AddressError("invitation: it is damaged or cut short; copy the whole invitation again")
         if _TOKEN.fullmatch(f"+{token}") is None:
             raise damaged
         try:

@@ -263,7 +263,7 @@ def test_what_status_tries_is_said_before_it_gives_up(world: World) -> None:
     done = world.run(["status", str(RunAddress(world.manifest.run_id, [wrong])), "--timeout", "8"])
     assert done.returncode == NETWORK
     said, error = done.stderr.splitlines()
-    assert said.startswith("atoll: no peer of the run answers yet, still trying: ")
+    assert said.startswith("atoll: nobody in the run answers yet, still trying: ")
     assert "another peer id answers" in said
     assert error.startswith("atoll: error: ")
 

@@ -160,4 +160,4 @@ def test_listed_boxes_behind_nat_outlive_any_process_follow_a_change_and_stop_at
             box.wait("the new phase", lambda box=box: any(one.get("phase") for one in second(box, "commit")))
         run.organise("run", "ban", ids[1], "--yes")
         assert boxes[1].ended(START) == 4
-        assert "banned this peer" in boxes[1].err.read_text()
+        assert "banned this node" in boxes[1].err.read_text()

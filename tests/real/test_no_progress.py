@@ -61,7 +61,7 @@ def test_gradients_that_are_not_finite_fail_the_health_check_and_show_in_the_sta
             monkeypatch.setenv(name, value)
         text, data = (Process(here, f"s{len(more)}", ["status", swarm.address, *more]) for more in ([], ["--json"]))
         assert (text.ended(START), data.ended(START)) == (0, 0)
-        assert "training has diverged on 1 of the 1 peer" in text.out.read_text()
+        assert "training has diverged on 1 of the 1 node" in text.out.read_text()
         assert json.loads(data.out.read_text())["diverged"] is True
 
 

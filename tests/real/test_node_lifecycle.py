@@ -287,7 +287,7 @@ def test_a_node_whose_trainer_cannot_be_started_again_waits_and_says_so(swarm: S
     shutil.rmtree(data)
     os.kill(victim.trainer(), signal.SIGKILL)
     victim.wait_for("rest", 2 * START, state="blocked")
-    cause = "this peer cannot take part yet: the trainer was started 2 times in a row and failed again:"
+    cause = "this node cannot take part yet: the trainer was started 2 times in a row and failed again:"
     assert any(event["message"].startswith(cause) for event in victim.all("warning")), victim.story()
     text_folder(data)
     contributes(swarm, victim)

@@ -165,7 +165,7 @@ def test_a_paused_node_follows_the_run_in_silence_and_exits_at_its_end(tmp_path)
         shown = [line for line in shown if " now: this node is paused " not in line]  # The reminder of any long wait.
         assert [line[9:] for line in shown[:2]] == [
             "the run has finished without this node",
-            "this peer has left the run",
+            "this node has left the run",
         ]
         assert shown[3].startswith("You have contributed ")
         assert shown[4:] == ["To get the model:", f"  atoll export {swarm.address} -o my-model"]

@@ -74,7 +74,7 @@ class EarlierRun:
         """Raise :class:`UsageError` if no node would follow from this run to that of ``manifest``."""
         run = manifest.run_id.hex()[:12]
         if manifest.owner != self.manifest.owner:
-            raise UsageError(f"run {run} has another owner than the earlier run; sign it with that run's key")
+            raise UsageError(f"run {run} is signed with another key than the earlier run; sign it with that run's key")
         if manifest.run_id == self.manifest.run_id or self.signed.is_replaced(manifest.run_id):
             raise UsageError(f"run {run} has had its turn, and nodes never go back to it; sign it under a new name")
 
@@ -179,7 +179,7 @@ def _say_who_follows(host: Host, manifest: Manifest, earlier: EarlierRun, replac
     runs = _named([run for run in replaced if before is None or run not in before.earlier])
     say = host.command_line.say
     if manifest.access.admit == "list":
-        print_warning("`atoll node --follow` does not find a run with an access list; give its members the address")
+        print_warning("`atoll node --follow` does not find a run with an access list; give its nodes the address")
     elif any(
         getattr(host.options, name) != getattr(earlier.settings.options, name) for name in ("public_name", "http")
     ):

@@ -45,7 +45,7 @@ def delegate(host: Host, manifest: Manifest, key: Path | None, public: Multiaddr
         folder.delegate(manifest, key, str(public), is_pausing=is_pausing)
     elif is_pausing is not None and folder.is_delegated() and is_pausing != folder.may_pause(manifest):
         raise UsageError(
-            "only the owner can change whether the server may pause the run; give --key, or replace "
+            "only the organiser can change whether the server may pause the run; give --key, or replace "
             f"{folder.delegation} with the output of `atoll anchor delegate`"
         )
 

@@ -64,7 +64,7 @@ def keep_link(host: Host, manifest: Manifest, key: Path | None) -> None:
         return
     _check_tickets(manifest)
     if key is None:
-        raise UsageError("only the owner can make the run's link; give --key")
+        raise UsageError("only the organiser can make the run's link; give --key")
     earlier = None if call.after is None else LinkFiles(Path(call.after)).read()
     secret = new_secret() if earlier is None else earlier.secret
     link = PrivateLink.sign(secret, manifest.run_id, load_identity(key), [host.folder.peer_id()], int(time.time()))

@@ -105,7 +105,7 @@ def _named_address(options: ServerOptions, port: int) -> Multiaddr | None:
     if not WatchOptions(options.http_or_default).serves_page or not parse_endpoint(options.http_or_default)[1]:
         raise UsageError(f"a tunnel leads to the page's port; give --http a fixed one, such as {HTTP_PORT}")
     if any(Multiaddr.parse(text, listen=True).is_websocket for text in options.listen_addresses):
-        raise UsageError("a tunnel brings the peers to the page's port; give --listen no WebSocket address")
+        raise UsageError("a tunnel brings the nodes to the page's port; give --listen no WebSocket address")
     return public
 
 
@@ -137,7 +137,7 @@ def _check_page(options: ServerOptions, taken: list[int]) -> None:
         return
     _, port = parse_endpoint(options.http_or_default)
     if port in taken:
-        raise UsageError(f"the page and the peers cannot share port {port}; choose another with --http or --listen")
+        raise UsageError(f"the page and the nodes cannot share port {port}; choose another with --http or --listen")
 
 
 def _warn_of_hidden_page(options: ServerOptions, public: Multiaddr) -> None:

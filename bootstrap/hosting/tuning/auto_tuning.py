@@ -121,7 +121,7 @@ class TuningStatus:
             is_wanted = self.option or (self.option is None and self.until is not None and self.until > time.time())
             if is_wanted and self.obstacle:
                 return [[f"A server cannot tune a run with {self.obstacle}, so this one may miss its deadline."]]
-            return [["This server may not tune the run. To let it, the owner signs:", renewal]] if is_wanted else []
+            return [["This server may not tune the run. To let it, the organiser signs:", renewal]] if is_wanted else []
 
         has_date = self.until is not None and "budget.rounds" not in permission.keep
         aim = self._aim(self.until or 0) if has_date else ""
@@ -137,5 +137,5 @@ class TuningStatus:
             )
         if self.until is not None and self.until > permission.expires:
             ends = f"The permission ends at {format_date(permission.expires)}, before the run's deadline."
-            blocks.append([f"{ends} The run then goes on with its last settings, unless the owner signs:", renewal])
+            blocks.append([f"{ends} The run then goes on with its last settings, unless the organiser signs:", renewal])
         return blocks

@@ -150,7 +150,7 @@ def _rising(facts: Facts) -> Judgement:
         return None
     text = (
         "The loss is far above its lowest value, although the present nodes report no divergence. The model may be "
-        "overfitting, or a peer may have reported a false loss. Look at the curves and the answers on the page."
+        "overfitting, or a node may have reported a false loss. Look at the curves and the answers on the page."
     )
     return Finding(text, "atoll status ADDRESS")
 
@@ -289,7 +289,7 @@ def _rewinding(facts: Facts, named: list[TrackRecord]) -> tuple[str, str | None]
     text = f"The model holds unchecked work from after outer step {checked_step:,}"
     target = nearest_restorable(checked_step, view.restorable)
     if target is None:
-        return f"{text}, and this peer has no archive that goes back so far.", None
+        return f"{text}, and this server's history does not go back so far.", None
     lost_steps = several(max(view.outer_step - target, 0), "outer step")
     advice = f"{text}. If you want it out, rewind the run, which also gives up everybody's last {lost_steps}."
     return advice, _steering(facts, "rewind", f"--to {target}")
@@ -312,7 +312,7 @@ def _auditor(facts: Facts) -> Judgement:
         remedy = "Look at its log"
     else:
         return None
-    text = f"{_who(facts, audits.auditor)} is the auditor, and {problem} Nobody checks the members' work. {remedy}"
+    text = f"{_who(facts, audits.auditor)} is the auditor, and {problem} Nobody checks the nodes' work. {remedy}"
     return Finding(f"{text}, or appoint another.", NAME_AUDITOR)
 
 
@@ -453,7 +453,7 @@ CONDITIONS = {
     "stalled": Condition(_stalled, MINUTE, "The run has stalled", "The run advances again."),
     "late": Condition(_late, 3 * HOUR, "The run will miss its deadline", "The run is no longer late."),
     "suspects": Condition(_suspects, 2 * MINUTE, "A node is suspect", "No suspect is left in the run."),
-    "failed_audits": Condition(_failed_audits, 0.0, "A member has failed its audits", "No failed audit needs you now."),
+    "failed_audits": Condition(_failed_audits, 0.0, "A node has failed its audits", "No failed audit needs you now."),
     "auditor": Condition(_auditor, 15 * MINUTE, "The audits have stopped", "The auditor needs no more attention."),
     "locked_out": Condition(_locked_out, 10 * MINUTE, "Volunteers cannot enter", "Nobody waits for an auditor now."),
     "relay": Condition(_relay, 10 * MINUTE, "The relay is full", "The relay has room again."),

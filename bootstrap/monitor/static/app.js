@@ -138,7 +138,7 @@ function drawSummary(run) {
 function describeExport(command) {
   if (command.includes("STATE_FOLDER")) return "The organiser can export the model on the server, from its state folder:";
   if (command.includes("owner.key")) return "The organiser can export the model:";
-  return "Export the model with this command. It needs an archive or a node that is still online, or else a node's state folder in place of the address.";
+  return "Export the model with this command. It needs a server or a node that is still online, or else a node's state folder in place of the address.";
 }
 
 function drawResult(run) {
@@ -261,7 +261,7 @@ function drawJoining(run) {
   $("closed").hidden = isOver(run) || Boolean(run.join);
   setText("closed", about.invitation
     ? `The public invitation is ${about.invitation === "full" ? "used up" : about.invitation}. Ask the organiser for another.`
-    : "This run admits only peers that its organiser has approved.");
+    : "This run admits only nodes that its organiser has approved.");
 }
 
 function describeRewind(run) {
@@ -285,13 +285,13 @@ function drawOperations(run) {
   setText("advised", advice?.summary ?? "");
   setText("tune", withAddress(advice?.command ?? "", run));
   const traffic = relay?.limit ? `${rate(relay.rate ?? 0)} of ${rate(relay.limit)}` : null;
-  const load = relay && [traffic, plural(relay.reservations, "peer"), plural(relay.circuits, "connection")];
+  const load = relay && [traffic, plural(relay.reservations, "node"), plural(relay.circuits, "connection")];
   const behind = Math.max(0, run.outer_step - run.anchored_step);
   const versions = Object.entries(run.versions).map(([version, peers]) =>
-    html("span", { class: "clip" }, html("bdi", {}, version), ` on ${plural(peers, "peer")}`));
+    html("span", { class: "clip" }, html("bdi", {}, version), ` on ${plural(peers, "participant")}`));
   setRows("operations", facts([
-    ["Relay", load ? html("div", {}, ...load.filter(Boolean).map((line) => html("div", {}, line))) : "None on this peer"],
-    ["Anchored", run.anchored_step == null ? "None yet" : `Outer step ${whole(run.anchored_step)} (${whole(behind)} behind)`],
+    ["Relay", load ? html("div", {}, ...load.filter(Boolean).map((line) => html("div", {}, line))) : "None here"],
+    ["History signed", run.anchored_step == null ? "None yet" : `Outer step ${whole(run.anchored_step)} (${whole(behind)} behind)`],
     ["Rewind", run.restorable.length && describeRewind(run)],
     ["Versions", versions.length && html("div", {}, ...versions)],
   ]));
@@ -396,7 +396,7 @@ function absentRow(node, run, columns) {
 }
 
 function describeShown(run) {
-  const present = run.peers.length && `${offset + 1}–${offset + run.peers.length} of ${plural(run.peer_count, "peer")} online`;
+  const present = run.peers.length && `${offset + 1}–${offset + run.peers.length} of ${plural(run.peer_count, "participant")} online`;
   const absent = run.absent_count && `${plural(run.absent_count, "node")} offline`;
   if (present || absent) return [present, absent].filter(Boolean).join(" · ");
   if (!$("search").value.trim()) return "Nobody is here yet.";

@@ -58,7 +58,7 @@ async def announce_address(server: Server) -> None:
 def _warn_of_reach(server: Server) -> None:
     options, addresses = server.options, server.transport.addresses()
     if options.trusted_proxies != TRUSTED_PROXIES and not options.shares_port:
-        server.warn("--trusted-proxies has no effect, because no peers come through the page's port")
+        server.warn("--trusted-proxies has no effect, because no nodes come through the page's port")
     if _only_here(addresses) and not _only_here(list(options.listen)):
         message = "nobody but this machine can reach this address; say how others do with --announce"
         if options.as_json and options.announce:  # `atoll host` starts it so, and has warned with its own option.
@@ -74,7 +74,7 @@ def _warn_of_change(server: Server, address: str) -> None:
     own_addresses = {text for text in server.own.current().peers if peer_of(text) == server.transport.peer_id}
     if was := _another_address(server.folder, address, added - own_addresses):
         server.warn(
-            f"this peer's address was {was} until now; start it with --listen, --announce and --peer as then, or "
+            f"this server's address was {was} until now; start it with --listen, --announce and --peer as then, or "
             "publish the new one"
         )
 
@@ -84,7 +84,7 @@ async def _follow_address(server: Server, address: str) -> None:
     gossip, own, watch = server.run.gossip, server.own, server.watch
     while True:
         phase = gossip.log.newest
-        cause = "the router has another address" if own.moved.is_set() else "the owner has changed the bootstrap peers"
+        cause = "the router has another address" if own.moved.is_set() else "the organiser has changed the servers"
         has_new_link = watch.link_changed.is_set()
         own.moved.clear()
         watch.link_changed.clear()

@@ -20,7 +20,7 @@ async def watch_other_servers(server: Server) -> None:
     """Raise :class:`WrongRun` if one of them serves another run. One that is down may return, so only warn."""
     for reason in (await server.transport.first_answers(server.run.servers, 0.0)).values():
         if OTHER_RUN in reason:
-            raise WrongRun(f"--peer {reason.rpartition('. ')[0]}; specify only bootstrap peers of this run")
+            raise WrongRun(f"--peer {reason.rpartition('. ')[0]}; specify only servers of this run")
         server.warn(f"--peer {reason}. It stays in the address, and is tried again")
     server.keep(_report_lost(server))
 
@@ -44,5 +44,5 @@ async def _report_lost(server: Server) -> None:
             cause = f"no answer from the server {', '.join(gone)} for {LOST_AFTER:g} s"
             remedy = f"atoll run set {address} --key owner.key --peer {','.join(remaining)}"
             server.log.write("warning", message=cause)
-            say(f"warning: {cause}. If it is lost for good, the owner removes it with:\n    {remedy}")
+            say(f"warning: {cause}. If it is lost for good, the organiser removes it with:\n    {remedy}")
         reported = lost

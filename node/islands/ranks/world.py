@@ -215,7 +215,7 @@ class WorldSupervisor(Supervisor):
         if self._world.rendezvous:
             machines += len(self._world.rendezvous.team)
         where = f"{machines} machines" if machines > 1 else ", ".join(dict.fromkeys(self._devices))
-        self._log("island", {"message": f"training as one peer with {size} ranks on {where}", "pids": self.pids})
+        self._log("island", {"message": f"training as one node with {size} ranks on {where}", "pids": self.pids})
         if self._batch % size and not self.restarts:
             self._warn(
                 f"the run's batch of {self._batch} sequences does not divide evenly among {size} ranks, so some ranks "

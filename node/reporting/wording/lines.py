@@ -80,7 +80,7 @@ class Wording:
         if _is_pass(event) and self._passes > 1:
             return None
         if kind == "exit" and event.get("finished"):
-            return "this peer has left the run"
+            return "this node has left the run"
         news = detailed.partition(": ")[2]
         if kind in OF_A_STEP and self._outer_steps:
             position = self._position(event, event.get("tokens"), self._seconds_left)

@@ -254,7 +254,7 @@ async def _check_arithmetic(kernels: Path | None, report: Report) -> None:
         report.on_wait("compiling kernels, which happens once per machine")
     try:
         await run_in_thread(partial(prepare_kernels, kernels))
-        report.add(Finding("arithmetic", "ok", "the outer step and the codecs give the same bits as on other peers"))
+        report.add(Finding("arithmetic", "ok", "the outer step and the codecs give the same bits as on other nodes"))
     except AtollError as error:
         report.add(Finding.of_error("arithmetic", error))
 
@@ -360,7 +360,7 @@ def _check_ports(options: NodeOptions) -> Finding:
 def _check_clock_alone() -> Finding:
     now = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime())
     if POSSIBLE[0] <= time.time() <= POSSIBLE[1]:
-        return Finding("clock", "skipped", f"it is {now} here, and no peer told its time")
+        return Finding("clock", "skipped", f"it is {now} here, and nobody told its time")
     return Finding("clock", "warning", f"the clock shows {now}, which cannot be right", SET_CLOCK)
 
 
@@ -401,7 +401,7 @@ async def _check_network(options: NodeOptions, scratch: Path, report: Report, *,
                 FileCheck(client.transport, peers, options.state or scratch, scratch), manifest, options, report
             )
         else:
-            report.add(Finding("data", "skipped", "the run's peers tell only an admitted peer which files they have"))
+            report.add(Finding("data", "skipped", "only an admitted node can ask for the run's files"))
     except AtollError as error:
         report.add(Finding.of_error("run", error))
     finally:
@@ -435,7 +435,7 @@ async def _check_ticket(
     """Show the node's badge, if ``scratch`` has a copy, or else the invitation as a guest, which takes no use."""
     is_in_use = TicketFile(options.state, address.run_id).exists() and not TicketFile(scratch, address.run_id).exists()
     if address.invitation is None and is_in_use:
-        return Finding("admission", "skipped", "this folder has joined before; only its node can check its badge")
+        return Finding("admission", "skipped", "this folder has joined before; only its node can check its admission")
     try:
         admission = await open_admission(
             client.transport,
@@ -456,12 +456,12 @@ async def _check_ticket(
     except TicketRefused as error:
         return Finding.of_error("admission", error)
     if admission.badge or address.invitation is None:
-        return Finding("admission", "ok", "this folder's badge is valid")
+        return Finding("admission", "ok", "this folder is admitted")
     ticket = address.invitation.ticket
     badges = len(admission.book.pages[ticket.id].badges) if ticket.id in admission.book.pages else 0
     if not ticket.uses or (badges >= ticket.uses and not is_in_use):
         return Finding.of_error("admission", refusal_of("overused", manifest, ticket))
-    return Finding("admission", "ok", f"ticket {ticket.id} is valid; a new state folder needs one of its uses")
+    return Finding("admission", "ok", f"invitation {ticket.id} is valid; a new state folder needs one of its uses")
 
 
 async def _check_files(check: FileCheck, manifest: Manifest, options: NodeOptions, report: Report) -> None:
@@ -521,8 +521,12 @@ async def _check_clock(transport: HivemindTransport) -> Finding:
     if not offsets:
         return _check_clock_alone()
     if not (offset := correction(offsets)):
-        return Finding("clock", "ok", f"it agrees with {several(len(offsets), 'peer')} within {TOLERANCE:.0f} s")
-    message = f"it is {abs(offset):,.0f} s {'behind' if offset > 0 else 'ahead of'} {several(len(offsets), 'peer')}"
+        return Finding(
+            "clock", "ok", f"it agrees with {several(len(offsets), 'other machine')} within {TOLERANCE:.0f} s"
+        )
+    message = (
+        f"it is {abs(offset):,.0f} s {'behind' if offset > 0 else 'ahead of'} {several(len(offsets), 'other machine')}"
+    )
     return Finding("clock", "warning", message, SET_CLOCK)
 
 
@@ -557,13 +561,13 @@ def reachability_finding(answers: list[Answer], ports: tuple[int, ...]) -> Findi
     """Return the finding for the answers of the peers that were asked to dial these ports."""
     is_reachable, where = judge(answers), f"TCP port {' and '.join(map(str, ports))}"
     if is_reachable is None:
-        return Finding("reachability", "skipped", "no peer outside this machine's network tried to connect")
+        return Finding("reachability", "skipped", "nobody outside this machine's network tried to connect")
     if is_reachable:
-        return Finding("reachability", "ok", f"other peers can connect to {where}")
+        return Finding("reachability", "ok", f"other nodes can connect to {where}")
     return Finding(
         "reachability",
         "warning",
-        f"other peers cannot connect to {where} at {answers[0].seen}",
+        f"other nodes cannot connect to {where} at {answers[0].seen}",
         "the node takes part anyway. To share the averaging, add --upnp, or choose a port with --listen 31337, "
         "forward it in the router and open it in the firewall",
     )
@@ -609,12 +613,12 @@ def _check_ban(manifest: Manifest, key: Path) -> Finding | None:
 def _check_admission(manifest: Manifest, key: Path) -> Finding:
     code, fix = NetworkError.exit_code, "ask the run's organiser to add the peer id"
     if not os.path.exists(key):
-        message = f"the run admits only listed peers, and {key.parent} has no identity yet"
+        message = f"the run admits only listed peer ids, and {key.parent} has no identity yet"
         return Finding("admission", "error", message, f"start the node once to get one, and {fix}", code)
     try:
         peer = load_identity(key).peer_id
     except AtollError as error:
         return Finding.of_error("admission", error)
     if manifest.admits(peer):
-        return Finding("admission", "ok", f"the run lists the peer {peer}")
-    return Finding("admission", "error", f"the run does not list the peer {peer}", fix, code)
+        return Finding("admission", "ok", f"the run lists the peer id {peer}")
+    return Finding("admission", "error", f"the run does not list the peer id {peer}", fix, code)

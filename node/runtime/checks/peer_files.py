@@ -31,7 +31,7 @@ from .resources import Finding
 SAMPLED = 8
 """The most pieces of the data that the peers are asked about."""
 NOT_SHARED = "give your copy with --data PATH, or ask the organiser to use `atoll bootstrap --share-data`"
-NO_FILES = "ask the organiser to keep the manifest's .files folder next to the manifest that the bootstrap peer serves"
+NO_FILES = "ask the organiser to keep the manifest's .files folder next to the manifest that the server serves"
 
 
 async def fetch_listing(transport: Transport, peers: Sequence[PeerId], pin: Pin, folder: Path) -> list[PinnedFile]:
@@ -39,7 +39,7 @@ async def fetch_listing(transport: Transport, peers: Sequence[PeerId], pin: Pin,
     try:
         await fetch_file(transport, peers, pin.digest, folder / pin.digest, limit=MAX_LISTING)
     except NetworkError:
-        raise NetworkError(f"no peer serves the list of the model's {pin.part} files; {NO_FILES}") from None
+        raise NetworkError(f"nobody serves the list of the model's {pin.part} files; {NO_FILES}") from None
     with contextlib.suppress(StateError):  # It stores the listing, and may lack the files.
         await transport.offload(_obtain_in, pin, folder)
     return listing(pin)
@@ -68,7 +68,7 @@ async def fetch_data_list(
     try:
         await fetch_file(transport, peers, target.name, target, limit=MAX_LIST, hasher=hasher_of(data))
     except NetworkError:
-        raise DataError(f"no peer serves the list of the run's data files; {NO_FILES}") from None
+        raise DataError(f"nobody serves the list of the run's data files; {NO_FILES}") from None
     return await run_in_thread(target.read_bytes)
 
 
@@ -106,10 +106,10 @@ class FileCheck:
             return "the Hugging Face Hub"
         for file in await fetch_listing(self.transport, self.peers, pin, self.scratch):
             if not stored(file.sha256).exists() and not await who_serves(self.transport, self.peers, file.sha256):
-                raise NetworkError(f"no peer serves the model's {file.name}; {NO_FILES}")
+                raise NetworkError(f"nobody serves the model's {file.name}; {NO_FILES}")
         if pin.part == "config":  # The need for memory follows from it.
             await fetch_configuration(self.transport, self.peers, pin, self.scratch)
-        return "the run's peers"
+        return "the run's server or nodes"
 
     async def data(self, data: DataConfig, context: int) -> Finding:
         """Check data that has this machine's paths. A local copy is read completely, as by a node."""
@@ -129,15 +129,15 @@ class FileCheck:
         if data.path is not None:
             return await run_in_thread(partial(_check_copy, data, listed))
         if listed is None:
-            raise DataError(f"no peer serves the list of the run's data files; {NOT_SHARED}")
+            raise DataError(f"nobody serves the list of the run's data files; {NOT_SHARED}")
         cache, digests = ShardCache(self.state / FOLDER), piece_digests(data.to_table(), listed)
         for digest in {*digests[:: len(digests) // SAMPLED + 1], digests[-1]}:
             if not cache.download(digest).exists() and not await who_serves(self.transport, self.peers, digest):
                 if data.is_sharded and any(cache.shards.glob("*.tokens")):
-                    message = "no peer shares it, so the node waits when it has used the shards in its cache"
+                    message = "nobody shares it, so the node waits when it has used the shards in its cache"
                     return Finding("data", "warning", message, NOT_SHARED)
-                raise DataError(f"the run trains on the organiser's files, and no peer shares them; {NOT_SHARED}")
-        return Finding("data", "ok", "the run's peers share it")
+                raise DataError(f"the run trains on the organiser's files, and nobody shares them; {NOT_SHARED}")
+        return Finding("data", "ok", "the run shares it")
 
     async def _list(self, data: DataConfig) -> bytes | None:
         if (
@@ -157,7 +157,7 @@ def _check_copy(data: DataConfig, listed: bytes | None) -> Finding:
     elif data.source == "files":
         if len(compute_index(data).index.files) != data.count:
             raise DataError(f"the run pins {data.count} files, and your copy has another number; get the organiser's")
-        return Finding("data", "warning", "no peer serves the list of files, so only a node can verify yours", NO_FILES)
+        return Finding("data", "warning", "nobody serves the list of files, so only a node can verify yours", NO_FILES)
     elif text.matching_list(data.path, data.files) is None:
         raise DataError(f"{data.path} is not the text that the run pins; get the organiser's copy")
     return Finding("data", "ok", "your copy has the files that the run pins")

@@ -61,7 +61,7 @@ class IdentityCheck:
                 continue
             where = f" at {record.addresses[0]}" if record.addresses else ""
             message = (
-                f"another running node{where} has this node's identity, so the run takes both for one peer; stop the "
+                f"another running node{where} has this node's identity, so the run takes both for one node; stop the "
                 f"node whose state folder is a copy, delete its {IDENTITY_FILE} and start it again (this node's is "
                 f"{self._session.folder / IDENTITY_FILE})"
             )

@@ -38,7 +38,7 @@ async def run(context: DutyContext) -> None:
             proxied=session.transport.proxy is not None,
         )
         if session.transport.caps.is_helper and not finding.reachable:
-            context.warn("this helper gets no work until peers can connect to its port")
+            context.warn("this helper gets no work until nodes can connect to its port")
 
     def may_ask(peer: PeerId) -> bool:
         # A node of the same box proves nothing, and its silence would keep a small run from reaching a verdict.

@@ -94,7 +94,7 @@ class SharedData:
                 if not attempts_left:
                     raise DataUnavailable(
                         f"the run {self._session.manifest.name} trains on the organiser's files, you have not given a "
-                        f"copy, and no peer shares them ({error}); give your copy with --data PATH, or ask the "
+                        f"copy, and nobody shares them ({error}); give your copy with --data PATH, or ask the "
                         "organiser to use `atoll bootstrap --share-data`"
                     ) from None
             await asyncio.sleep(RETRY_DELAY)
@@ -130,7 +130,7 @@ class SharedData:
                     reasons.append(str(error))
             if peers is bootstrap:
                 self._avoid_until = transport.now() + AVOID
-        raise NetworkError("; ".join(reasons) or "no bootstrap peer and no node that answers has it")
+        raise NetworkError("; ".join(reasons) or "no server and no node that answers has it")
 
     async def pass_on(self) -> None:
         """Serve the pieces that are on this machine. With an own copy, this waits until the data is known as shared."""

@@ -123,8 +123,8 @@ async def _fetch_from_peers(
         except NetworkError as error:
             if transport.now() >= deadline:
                 raise NetworkError(
-                    f"no peer sent {file.name} ({error}); ask the organiser to keep the manifest's .files folder next "
-                    "to the manifest that the bootstrap peer serves"
+                    f"nobody sent {file.name} ({error}); ask the organiser to keep the manifest's .files folder next "
+                    "to the manifest that the server serves"
                 ) from None
             await asyncio.sleep(RETRY_DELAY)
     with cache_errors():

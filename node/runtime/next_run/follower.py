@@ -128,7 +128,7 @@ class Follower:
 
     async def _wait_after_end(self, last_phase: int) -> None:
         position = self._position
-        reason = f"run {position.run[:12]} has ended, and its owner's next run will appear at {position.page}"
+        reason = f"run {position.run[:12]} has ended, and its organiser's next run will appear at {position.page}"
         with self._resting("waiting", reason, topic="end") as log:
             await self._look_until(lambda: self._offer()[1] > last_phase, partial(log.write, "state", state="finished"))
 

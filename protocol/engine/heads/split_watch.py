@@ -63,9 +63,11 @@ class SplitWatch:
         if is_new_split:
             context.events(
                 "warning",
-                message="the run has split: there is a better chain, but none of its nodes is "
-                "within reach. This node stays on its own chain, whose work is lost when the two sides meet; check "
-                "the network between them",
+                message=(
+                    "the run has split: there is a better history, but none of its nodes is within reach. This node "
+                    "stays with its own history, whose work is lost when the two sides meet; check the network "
+                    "between them"
+                ),
             )
         return True
 

@@ -40,7 +40,7 @@ class UncountedWorkAdvice:
             self._surplus_commits = 0
         if self._surplus_commits == warn_at:
             message = (
-                f"this node trains {times_median:.1f} times as much as the median member, but its allowance is "
+                f"this node trains {times_median:.1f} times as much as the median node, but its allowance is "
                 f"{allowance}, so its updates are scaled down. {self._remedy(times_median, allowance)}"
             )
             self._events("warning", message=message)
@@ -58,7 +58,7 @@ class UncountedWorkAdvice:
         elif self._manifest.access.has_tickets:
             remedy = f"Ask the organiser for an invitation from `atoll ticket issue --speed {wanted}`"
         else:
-            remedy = f"An organiser who trusts all peers can raise it with `atoll run set round.allowance={wanted}`"
+            remedy = f"An organiser who trusts all nodes can raise it with `atoll run set round.allowance={wanted}`"
         if self._rules.nodes:  # It also happens if most members cannot take a round's steps even with a batch of one.
             remedy += ". If this is a loop of your own, take `run.batch_size` samples in each step instead"
         return remedy

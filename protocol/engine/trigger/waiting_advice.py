@@ -41,7 +41,7 @@ class WaitingAdvice:
         elif now - self._below_quorum_since > waits.ADVICE(self._silence):
             self._below_quorum_since = math.inf  # It warns again only after the quorum has returned.
             shortage = below_quorum(present, quorum)
-            message = f"nothing is committed, because only {shortage}; start more nodes, or {quorum_remedy(present)}"
+            message = f"no round begins, because only {shortage}; start more nodes, or {quorum_remedy(present)}"
             self._events("warning", message=message)
 
     def check_last_copy(self) -> None:

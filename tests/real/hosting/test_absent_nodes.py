@@ -49,8 +49,8 @@ def test_a_run_with_an_access_list_is_anchored_and_paused_at_its_last_commit(tmp
             return said["outer_step"], warning
 
         anchored, warning = sign("anchor")
-        assert "the commit is signed" in warning
+        assert "the round is signed" in warning
         paused, warning = sign("run", "pause", "--yes")
-        assert "which signed commits attest" in warning
+        assert "which signed rounds attest" in warning
         assert "trained again" not in warning
         assert paused >= anchored > 0

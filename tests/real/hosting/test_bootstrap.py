@@ -118,7 +118,7 @@ def test_a_peer_of_another_run_is_refused_and_one_that_is_down_is_kept(tmp_path:
     async def run() -> None:
         async with served(tmp_path / "reef") as address:
             options = BootstrapOptions(Run(other, b"", tmp_path / "lagoon"), (ANY,), peers=(address,))
-            with pytest.raises(WrongRun, match=r"--peer .* serves run .*; specify only bootstrap peers of this run"):
+            with pytest.raises(WrongRun, match=r"--peer .* serves run .*; specify only servers of this run"):
                 await run_bootstrap(options)
             assert not (tmp_path / "lagoon" / "address").exists()
         serving = asyncio.create_task(run_bootstrap(options))

@@ -106,4 +106,4 @@ def test_nodes_follow_their_owner_through_two_runs(tmp_path, monkeypatch):
         other.signal(signal.SIGINT)
         assert (service.ended(2 * LEAVE), other.ended(2 * LEAVE)) == (0, 130)
         assert traffic(folder) > used
-        assert service.out.read_text().count("has ended, and its owner's next run") == 1
+        assert service.out.read_text().count("has ended, and its organiser's next run") == 1

@@ -209,7 +209,7 @@ def test_a_volunteer_opens_its_own_port_and_a_server_behind_nginx_finds_it(world
     assert not homes.forwarded(FRIEND)
 
     doctor = world.inside(FRIEND, "-m", "atoll", "doctor", url, "--upnp", "--device", "cpu")
-    assert "other peers can connect" in doctor.stdout
+    assert "other nodes can connect" in doctor.stdout
     assert not homes.forwarded(FRIEND)
 
 

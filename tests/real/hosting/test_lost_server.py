@@ -136,7 +136,7 @@ def scenario(tmp_path, internet, here, chdir):
     closed = page(third, lambda run: run["about"]["invitation"] == "full" and "mallory" in run["phases"][-1]["summary"])
     print(*(phase["summary"] for phase in closed["phases"]), sep="\n")
     assert ada.code is None
-    assert "the archive can rewind the run" in owner("atoll", "status", shlex.split(last["join"])[2])
+    assert "the server can rewind the run" in owner("atoll", "status", shlex.split(last["join"])[2])
     for process in (first, second, third, ada, eve, kim):
         said = process.out.read_text() + process.err.read_text()
         assert [word for word in FALSE_ALARMS if word in said] == [], said

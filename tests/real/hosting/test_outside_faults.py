@@ -188,5 +188,5 @@ def test_a_ticket_outlasts_the_run_and_an_extension_names_what_does_not(lab, tmp
     assert 0.2 < (fields["predicted_end"] - time.time()) / (7 * DAY + 100_000 * pace) < 5
     assert [(row["kind"], row["label"]) for row in fields["expiring"]][:2] == [("ticket", "lab"), ("delegation", "")]
     assert early["id"] not in done.stderr
-    assert f"ticket {short['id']} (lab), used by 1 peer" in done.stderr
+    assert f"invitation {short['id']} (lab), used by 1 node" in done.stderr
     assert "atoll anchor delegate" in done.stderr

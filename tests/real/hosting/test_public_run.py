@@ -65,7 +65,7 @@ def test_invited_nodes_without_open_ports_train_and_the_archive_keeps_the_result
         assert [node.ended(START) for node in nodes] == [0, 0]
         assert nodes[0].digests() == nodes[1].digests()
         admitted = succeed("doctor", address, "--state", str(tmp_path / "a"), "--listen", LOOPBACK, *common)
-        assert "badge is valid" in json.dumps(admitted)
+        assert "this folder is admitted" in json.dumps(admitted)
         late = atoll(here, "doctor", invitation, "--state", str(tmp_path / "c"), "--listen", LOOPBACK, *common)
         assert (late.returncode, "is used up" in late.stdout) == (4, True)
         wrapped = atoll(here, "status", invitation[:90], invitation[90:])

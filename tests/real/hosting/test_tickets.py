@@ -79,7 +79,7 @@ def test_volunteers_join_by_invitation_and_leave_when_it_is_revoked(tmp_path):
 
         revoked = succeed("ticket", "revoke", address, a.peer[-6:], "--key", owner)
         assert (revoked["state"], revoked["peers"], revoked["stored_by"]) == ("revoked", [a.peer], 1)
-        refused(a, f"ticket {first['id']} was revoked")
+        refused(a, f"invitation {first['id']} was revoked")
         reached = b.round
         b.wait("more commits", lambda: b.round > reached + 1)
 

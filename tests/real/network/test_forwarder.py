@@ -75,7 +75,7 @@ def test_a_refused_port_is_explained(tmp_path, monkeypatch):
                 with pytest.raises(NetworkError, match=r"https_proxy refuses port 31337.*ask the organiser") as raised:
                     await node.wait_joined(0)
                 assert "secret" not in str(raised.value)
-                assert "that the bootstrap peer is running" in str(raised.value)
+                assert "that the server is running" in str(raised.value)
 
     asyncio.run(scenario())
 

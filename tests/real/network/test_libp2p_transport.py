@@ -870,7 +870,7 @@ def test_bad_bootstrap_and_listen_addresses_give_specific_errors(tmp_path: Path)
             ],
         )
         try:
-            with pytest.raises(NetworkError, match="no peer of the run could be reached within 2 s") as caught:
+            with pytest.raises(NetworkError, match="nobody in the run could be reached within 2 s") as caught:
                 await client.wait_joined(2)
             text = str(caught.value)
             assert f"{closed}: connection refused" in text

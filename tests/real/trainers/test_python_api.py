@@ -192,7 +192,7 @@ def test_ordinary_mistakes_are_reported_and_the_page_shows_the_loop(lab):  # noq
     with pytest.warns(RuntimeWarning) as caught:
         (a, seed_a), (b, seed_b), _ = lab.together(lambda: loop("a"), lambda: loop("b"), onlooker)
     told = "\n".join(str(warning.message) for warning in caught)
-    named = re.findall(r"same batches as the peer (a|b|12D3\w+)", told)  # The id stands in until the name has arrived.
+    named = re.findall(r"same batches as the node (a|b|12D3\w+)", told)  # The id stands in until the name has arrived.
     assert len(named) == len(set(named)) == 2
     assert told.count("net.fixed.bias has been unfrozen") == 1
     assert len(re.findall(r"stopped at outer step \d of 1000", told)) == 2

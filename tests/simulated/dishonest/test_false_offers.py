@@ -181,7 +181,7 @@ def test_a_liar_that_answers_alone_chooses_no_weights_of_a_running_run(command, 
         step = run.outer_step()
         arguments = {"set": [Change.read(["outer.lr=0.5"])], "pause": [], "rewind": [step - 1, NOTHING]}[command]
         liar.conduct = "initial weights"
-        with pytest.raises((NetworkError, UsageError), match="start an archive or 2 nodes"):
+        with pytest.raises((NetworkError, UsageError), match="start a server or 2 nodes"):
             await terminal.do(command, *arguments)
         liar.conduct = None
         done = await terminal.do(command, *arguments)

@@ -182,7 +182,7 @@ def test_a_server_that_denies_all_commits_is_named(tmp_path, monkeypatch):
         await terminal.do("extend", NOTHING, rounds=5)
         await asyncio.sleep(10)
         done = await terminal.do("set", LOWER_RATE)
-        assert warns(done, f"the word of the server {run.peer} alone that nothing has been committed")
+        assert warns(done, f"the word of the server {run.peer} alone that there has been no round")
 
     run.act(scenario)
 

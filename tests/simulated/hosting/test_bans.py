@@ -66,7 +66,7 @@ def test_a_ban_outlasts_a_rewind_and_a_change_until_it_is_lifted(admit):
         assert (await terminal.status())[0]["banned"] == ["sim-late"]
         with pytest.raises(UsageError, match="banned already"):
             await terminal.do(propose_ban, ["sim-late"])
-        with pytest.raises(UsageError, match="lists the banned peers"):
+        with pytest.raises(UsageError, match="lists the banned nodes"):
             await terminal.do(propose_unban, ["sim-p0"])
         await terminal.do(propose_unban, ["sim-late"])
         run.restart("late")
@@ -87,7 +87,7 @@ def test_without_the_first_commits_the_advice_admits_it_and_names_the_lie(monkey
         done = await terminal.do(propose_ban, ["p2"])
         text, (row,) = "\n".join(terminal.lines), done["peers"]
         assert 0 < row["first_step"] < row["lie_step"] == lied
-        assert "as far as the commits that could be fetched show" in text
+        assert "as far as the rounds that could be fetched show" in text
         assert f"`atoll run rewind ADDRESS --key owner.key --to {lied}` undoes everything since" in text
         await terminal.do("rewind", done["rewind_to"], NOTHING)
 
@@ -114,7 +114,7 @@ def test_a_ban_before_the_first_commit():
         await asyncio.sleep(15)
         done = await terminal.do(propose_ban, ["p1"])
         assert (done["outer_step"], done["rewind_to"]) == (0, None)
-        assert "a round needs 3 peers, and 1 are present" in done["warnings"]
+        assert "a round needs 3 nodes, and 1 are present" in done["warnings"]
         terminal.run.add("p2")
         terminal.run.add("p3")
         assert await members_from_now(terminal) == {"sim-p0", "sim-p2", "sim-p3"}
@@ -193,7 +193,7 @@ def test_doctor_reports_the_ban_of_a_state_folder(tmp_path):
     assert _check_ban(manifest(access={"banned": [A]}), key) is None
     own = load_or_create_identity(key).peer_id
     assert _check_ban(manifest(access={"banned": [A]}), key) is None
-    assert "banned this peer" in _check_ban(manifest(access={"banned": [own]}), key).message
+    assert "banned this node" in _check_ban(manifest(access={"banned": [own]}), key).message
 
 
 @pytest.mark.parametrize("text", [A, A[:14], A[-6:], f"…{A[-6:]}", " brave otter "])
@@ -202,7 +202,7 @@ def test_a_peer_is_found_as_status_shows_it(text):
 
 
 @pytest.mark.parametrize(
-    ("text", "error"), [("12D3KooW", "fits 2 peers"), (A[-6:], "fits 2 peers"), (A[-5:], "no peer"), ("", "no peer")]
+    ("text", "error"), [("12D3KooW", "fits 2 nodes"), (A[-6:], "fits 2 nodes"), (A[-5:], "no node"), ("", "no node")]
 )
 def test_an_unclear_name_is_refused(text, error):
     with pytest.raises(UsageError, match=error):

@@ -199,7 +199,7 @@ def test_the_newest_phase_is_exported_when_running_rewound_paused_and_stopped(ru
             read_weights(run.folder)
         run.restart("archive")
         await asyncio.sleep(5)
-        assert "no peer has sent the state of outer step 1" in str(await download(run))
+        assert "nobody has sent the state of outer step 1" in str(await download(run))
 
     weights = {}
     run.play(main)

@@ -174,7 +174,7 @@ def test_status_reports_for_the_whole_run_what_it_finds_in_the_stages():
         for stage in range(3):
             run.network.hosts[f"a{stage}"].crash()
         await asyncio.sleep(200)
-        with pytest.raises(NetworkError, match="no peer of run"):
+        with pytest.raises(NetworkError, match="nobody in run"):
             await client.read(0.0)
 
     async def scenario():

@@ -123,7 +123,7 @@ def test_a_change_is_not_published_unless_a_peer_with_its_base_takes_it():
             return found
 
         override(steering, "bases", choose_and_lose_touch)
-        with pytest.raises(NetworkError, match="no peer that has the state of outer step 2"):
+        with pytest.raises(NetworkError, match="nobody who has the state of outer step 2"):
             await steering.carry_out(proposal, 0.0, print)
         assert run.followers["late"].gossip.log.newest.number == 0
 

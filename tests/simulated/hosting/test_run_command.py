@@ -54,7 +54,7 @@ def test_lowering_the_quorum_to_two_warns_that_the_protection_ends():
     async def scenario(terminal):
         await terminal.reach(1)
         done = await terminal.do("set", Change.read(["round.quorum=2"]))
-        assert ["a single dishonest member" in warning for warning in done["warnings"]] == [True]
+        assert ["a single dishonest node" in warning for warning in done["warnings"]] == [True]
         await terminal.reach(done["outer_step"] + 1)
         assert (await terminal.do("set", Change.read(["outer.lr=0.5"])))["warnings"] == []
 

@@ -104,7 +104,7 @@ def test_withdrawing_needs_no_confirmed_state_and_confirms_none(run):
         await run.lose_nodes()
         assert (await terminal.do(propose_withdrawal))["status"] == "paused"
         assert not run.log.newest.manifest.tuning.server
-        with pytest.raises(NetworkError, match="no node or commit shows"):
+        with pytest.raises(NetworkError, match="no node or signed round shows"):
             await terminal.do("resume", NOTHING)
         await run.restart_nodes()
         await terminal.do("resume", NOTHING)

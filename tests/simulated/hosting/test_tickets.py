@@ -360,7 +360,7 @@ def test_the_first_use_of_a_ticket_needs_a_bootstrap_peer():
     swarm.network.hosts["bootstrap"].crash()
 
     async def apply(transport):
-        with pytest.raises(NetworkError, match="must be running when a ticket is first used"):
+        with pytest.raises(NetworkError, match="must be running when an invitation is first used"):
             await swarm.admission_of("a", transport, FastSigner("sim-a")).join("member", swarm.issue(), 5.0)
 
     async def story():

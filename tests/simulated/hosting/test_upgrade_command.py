@@ -268,9 +268,11 @@ def test_nothing_is_signed_until_the_archive_has_the_state_of_the_nodes(update_a
         await asyncio.sleep(20)
         download_rate = 8 * run.manifest.state.parameters / 100  # The state takes 100 s, and --timeout is 5 s.
         monkeypatch.setattr("atoll.organiser.steering.upgrade.SLOWEST_DOWNLOAD", download_rate)
-        with pytest.raises(NetworkError, match=r"the archive has not reached .* `atoll run upgrade --rewind [1-7]`"):
+        with pytest.raises(
+            NetworkError, match=r"the server's copy of the run has not reached .* `atoll run upgrade --rewind [1-7]`"
+        ):
             await (await terminal.open()).upgrade()  # It fails before the data is read for the preview.
-        assert capsys.readouterr().err.count("waiting for the archive") == 4
+        assert capsys.readouterr().err.count("waiting for the server") == 4
         assert run.log.newest.needs_upgrade
         cut.heal()
         await asyncio.sleep(60)

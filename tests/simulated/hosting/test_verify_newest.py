@@ -39,12 +39,12 @@ def test_a_folder_is_checked_against_its_anchor(tmp_path):
 
     assert run.verified().to_json()["anchor"] is None
     code, fields, text = anchored(head)
-    assert (code, fields["anchor"]["held"], "is in this chain" in text) == (0, True, True)
+    assert (code, fields["anchor"]["held"], "this copy agrees" in text) == (0, True, True)
     code, fields, _ = anchored(replace(head, id=b"x" * 32, height=2))
     assert (code, fields["anchor"]["held"], [one["part"] for one in fields["problems"]]) == (9, False, ["anchor"])
     code, fields, text = anchored(replace(head, id=b"x" * 32, height=head.height + 5))
     assert (code, fields["anchor"]["held"], fields["missing"]) == (10, None, [[head.height + 1, head.height + 5]])
-    assert "the newest commits are missing" in text
+    assert "the newest rounds are missing" in text
     code, fields, _ = anchored(head, FastSigner("sim-p0"))
     assert (code, fields["anchor"], "did not sign" in fields["problems"][0]["message"]) == (9, None, True)
 

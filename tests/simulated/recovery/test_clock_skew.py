@@ -91,7 +91,7 @@ def test_the_clock_correction_is_dropped_once_the_system_clock_is_fixed() -> Non
     swarm.network.run(main())
     assert swarm.violations == []
     assert len(warnings(swarm, "late")) == 2
-    assert warnings(swarm, "late")[1].endswith("agrees with other peers again; using it")
+    assert warnings(swarm, "late")[1].endswith("agrees with other nodes again; using it")
     transport = swarm.life("late").peer.transport
     assert abs(transport.wall() - swarm.life("p0").peer.transport.wall()) < 1
 

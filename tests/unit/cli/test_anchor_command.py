@@ -96,7 +96,7 @@ def test_a_claim_of_weight_alone_is_not_the_default() -> None:
     heavy = Head(b"\1" * 32, 99, 2**60, 99, 99)
     assert search(None, {"a": TIP, "b": TIP, "liar": heavy}) == Found(TIP, 2, 3)
     # Where it stands alone it is not signed for: nobody has such a log.
-    with pytest.raises(NetworkError, match="no peer sent its commit log"):
+    with pytest.raises(NetworkError, match="nobody sent its history"):
         search(None, {"liar": heavy})
 
 
@@ -107,7 +107,7 @@ def test_a_commit_is_found_by_the_beginning_of_its_id(digits: int) -> None:
 
 
 def test_a_commit_that_is_not_there() -> None:
-    with pytest.raises(UsageError, match="not in the logs of 2 peers"):
+    with pytest.raises(UsageError, match="not in the logs of 2 nodes and servers"):
         search("0" * 16, {"a": TIP, "b": TIP})
     with pytest.raises(UsageError, match="not in the logs"):
         search(POSITIONS[0].head.id.hex()[:16], {"a": TIP})  # it has left the log
@@ -118,11 +118,11 @@ def test_another_peer_is_asked_when_one_does_not_answer() -> None:
 
 
 def test_nothing_is_committed_yet() -> None:
-    with pytest.raises(UsageError, match="nothing has been committed yet"):
+    with pytest.raises(UsageError, match="no round to anchor yet"):
         search(None, {"a": GENESIS})
-    with pytest.raises(NetworkError, match="no peer reported its newest commit"):
+    with pytest.raises(NetworkError, match="nobody reported its newest round"):
         search(None, {})
-    with pytest.raises(NetworkError, match="no peer reported its newest commit"):
+    with pytest.raises(NetworkError, match="nobody reported its newest round"):
         search(None, {"a": TIP}, serving=False)
 
 
@@ -135,7 +135,7 @@ def test_where_only_listed_peers_are_admitted_their_records_must_do() -> None:
     # No commit can be read here, so one peer's record must not choose what the owner signs.
     with pytest.raises(UsageError, match="its quorum is 2"):
         search(None, {"a": TIP, "b": BEFORE}, serving=False, manifest=listed)
-    with pytest.raises(UsageError, match="newest commit of none of the run's peers"):
+    with pytest.raises(UsageError, match="not the newest round of any node or server"):
         search(BEFORE.id.hex()[:12], {"a": TIP, **strangers}, serving=False, manifest=listed)
 
 

@@ -113,7 +113,7 @@ def test_help_shows_what_stands_in_brackets(capsys: pytest.CaptureFixture[str], 
         ("swarm", "[default: ./runs/NAME-TIME]"),
         ("bootstrap", "[default: any free port]"),
         ("compare", "[default: one per core]"),
-        ("anchor", "[default: the newest commit that most peers have]"),
+        ("anchor", "[default: the newest that most nodes have]"),
     ):
         assert command_line.run([command, "--help"]) == 0
         text = capsys.readouterr().out
@@ -455,13 +455,13 @@ def test_lone_commits_are_told_by_the_health_check(tmp_path: Path, capsys: pytes
     start = {"ago": 500, "event": "start"}
     code, text, found = health(tmp_path, capsys, start, progress(400, 0), commit(90), commit(30), progress(1, 0))
     assert (code, found["lone_commits"], found["apart"]) == (0, 2, None), "a run of a single node"
-    assert "the last 2 commits were made by a single peer, and no other is known" in text
+    assert "the last 2 rounds were made by a single node, and no other is known" in text
 
     # Somebody is heard all the while, and is in none of its commits.
     heard = [start, progress(99, 0), *(progress(ago, 1) for ago in range(90, 0, -10)), commit(5)]
     code, text, found = health(tmp_path, capsys, *heard)
     assert (code, found["lone_commits"], found["apart"]) == (1, 1, 90)
-    assert "the last commit was made by a single peer, for 90 s, though others are in the run" in text
+    assert "the last round was made by a single node, for 90 s, though others are in the run" in text
     assert health(tmp_path, capsys, *heard[:2], *heard[5:])[0] == 0, "who has just come has not been in a round yet"
 
     # Others were in its commits, and it is cut off from them.
@@ -472,7 +472,7 @@ def test_lone_commits_are_told_by_the_health_check(tmp_path: Path, capsys: pytes
     assert health(tmp_path, capsys, start | {"ago": 99999}, commit(99998, False), commit(20))[0] == 0, "long ago"
     code, text, found = health(tmp_path, capsys, start, commit(99), commit(20, False), progress(1, 1))
     assert (code, found["lone_commits"], found["apart"]) == (0, 0, None)
-    assert "single peer" not in text
+    assert "single node" not in text
 
 
 @pytest.mark.usefixtures("_standing_clock")

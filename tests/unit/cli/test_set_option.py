@@ -190,7 +190,7 @@ def test_signing_keeps_what_was_set(line):
         (f"{PLAN} --preset 10m codec.name=lowrank", 2, "cannot be planned"),
         (f"{PLAN} --preset 10m round.quorum=5", 2, "exceeds the 4"),
         ("swarm round.quorum=5", 2, "start more nodes"),
-        ("swarm access.admit=ticket", 2, "admits any peer"),
+        ("swarm access.admit=ticket", 2, "admits any node"),
         ("swarm --minutes 2 budget.rounds=5", 2, "both set the length"),
         ("swarm --manifest run.toml outer.lr=1", 2, "--manifest already"),
     ],

@@ -57,14 +57,14 @@ def test_the_owner_names_a_ticket_by_id_or_label():
         nonlocal is_down
         first, second, _ = [await office.issue(uses=1, seconds=60, label=label) for label in ("lab", "lab", "")]
         assert RunAddress.parse(first["invitation"]).invitation.ticket.id == first["id"]
-        for name, message in [("lab", "fits 2 tickets"), ("", "no ticket has"), ("zzzz", "no ticket has")]:
+        for name, message in [("lab", "fits 2 invitations"), ("", "no invitation has"), ("zzzz", "no invitation has")]:
             with pytest.raises(UsageError, match=message):
                 await office.revoke(name)
         assert (await office.revoke(first["id"][:8].upper()))["id"] == first["id"]
         assert (await office.revoke("lab"))["id"] == second["id"]
         assert sorted(line.split()[1] for line in _table(office.rows()).splitlines()[1:]) == 2 * ["revoked"] + ["valid"]
         is_down = True
-        with pytest.raises(NetworkError, match="no bootstrap peer confirmed"):
+        with pytest.raises(NetworkError, match="no server confirmed"):
             await office.revoke(first["id"])
 
     book, is_down = TicketBook(RUN.run_id, RUN.owner), False
@@ -82,9 +82,9 @@ def test_a_name_is_listed_and_revokes_its_ticket_unless_it_is_ambiguous_or_share
                 book.pages[ticket].badges.append(SimpleNamespace(claim=SimpleNamespace(peer=peer)))
         assert "reef (peer-0), twin (peer-1)" in _table(office.rows())
         for name in ("twin", "alice"):
-            with pytest.raises(UsageError, match="fits 2 tickets"):
+            with pytest.raises(UsageError, match="fits 2 invitations"):
                 await office.revoke(name)
-        with pytest.raises(UsageError, match=f"one of 2 peers of ticket {ids[2]}"):
+        with pytest.raises(UsageError, match=f"one of 2 nodes of invitation {ids[2]}"):
             await office.revoke("kelp")
         assert "revoked" not in [row["state"] for row in office.rows()]
         del book.pages[ids[2]].badges[0]

@@ -66,8 +66,8 @@ def test_the_warnings_are_bounded_and_give_the_command():
     tickets = [Expiry("ticket", f"{n:08}", 0, "lab\x1b[2J", 3) for n in range(12)]
     *named, more, server = describe_expiring([*tickets, Expiry("delegation", "12D3", 0)], int(400 * DAY), 0.0)
     assert len(named) == 10
-    assert "used by 3 peers, expires at 1970-01-01 00:00 UTC, before the new end" in named[0]
+    assert "used by 3 nodes, expires at 1970-01-01 00:00 UTC, before the new end" in named[0]
     assert "\x1b" not in named[0]
-    assert "2 more tickets" in more
+    assert "2 more invitations" in more
     assert "--to 12D3 --days 730" in server
     assert "cannot be predicted" in describe_expiring(tickets, None, 0.0)[0]

@@ -155,7 +155,7 @@ def test_it_mends_a_run_that_was_started_without_it_and_then_needs_no_key(host, 
         (["--after", "text", "--manifest", "b"], "two", "holds no such run"),
         (["--after", "a", "--manifest", "b"], "two", "holds no such run"),
         (["--after", "server", "--manifest", "b"], "server", "a folder of its own"),
-        (["--after", "server", "--manifest", "foreign"], "two", "another owner"),
+        (["--after", "server", "--manifest", "foreign"], "two", "another key"),
         (["--after", "server", "--manifest", "b", "--key", "other.key"], "two", "use that key"),
     ],
 )

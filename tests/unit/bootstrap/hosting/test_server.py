@@ -96,13 +96,13 @@ def test_the_report_of_an_earlier_observer_does_not_count(serve):
 
 
 def test_a_bootstrap_peer_that_was_stopped_is_a_failure(serve):
-    with pytest.raises(ResourceError, match="the bootstrap peer was stopped"):
+    with pytest.raises(ResourceError, match="the server's main process was stopped"):
         serve(FINISHED, code=0)
 
 
 def test_the_server_runs_on_if_the_observer_gets_no_ticket(serve, tmp_path):
     lives, (warning,) = serve(has_tickets=True, key=tmp_path / "lost.key")
-    assert (lives, warning.startswith("the observer got no ticket"), "lost.key" in warning) == (0, True, True)
+    assert (lives, warning.startswith("the observer got no invitation"), "lost.key" in warning) == (0, True, True)
 
 
 @pytest.mark.parametrize("state", ["running", "stopped"])

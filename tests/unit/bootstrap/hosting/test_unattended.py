@@ -76,7 +76,7 @@ def test_a_new_run_pauses_on_divergence_until_the_owner_says_otherwise(host):
     assert expiry.command.endswith(f"--to {identity.peer_id} -o delegation --pause-on-divergence")
     assert [pauses(), pauses("--no-pause-on-divergence"), pauses()] == [True, False, False]
     (folder / "owner.key").unlink()
-    assert "only the owner" in host("--pause-on-divergence").errors[0]
+    assert "only the organiser" in host("--pause-on-divergence").errors[0]
 
 
 def test_a_missing_token_is_found_before_the_run_is_made(host, hub, monkeypatch):

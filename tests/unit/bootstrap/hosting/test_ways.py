@@ -89,7 +89,7 @@ def test_a_public_server_warns_of_a_page_that_is_hidden_by_accident(home, name, 
 def test_the_pages_port_in_the_public_name_is_refused(home, router, words):
     port = free_port()
     refused = home("--public-name", f"127.0.0.1:{port}", "--http", f"*:{port}", *words)
-    assert "is the peers'" in refused.errors[0]
+    assert "is the nodes'" in refused.errors[0]
     assert not router.additions
 
 

@@ -23,7 +23,7 @@ from .audit_books import AUDITOR, FIGURES, auditable, audits, book_of, named
 from .runs import peer, peer_id, steps
 
 CHEAT, HONEST = peer_id(0), peer_id(1)
-FAILED = "A member has failed its audits"
+FAILED = "A node has failed its audits"
 STOPPED = "The audits have stopped"
 MARKUP = "<img src=x onerror=alert(1)> @everyone https://example.org"
 

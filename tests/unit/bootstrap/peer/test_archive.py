@@ -53,7 +53,7 @@ def test_a_printed_delegation_is_read_back(tmp_path, capsys, encoding):
     ("changes", "reason"),
     [
         ({"key": OTHER}, "owner did not sign"),
-        ({"peers": [OTHER]}, "this peer is"),
+        ({"peers": [OTHER]}, "this server is"),
         ({"run_id": bytes(32)}, "another run"),
     ],
 )

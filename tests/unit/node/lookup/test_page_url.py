@@ -234,7 +234,7 @@ def test_a_new_server_is_reported_and_remembered(page, capsys):
 
 def test_tickets(page, capsys):
     page.show(ADDRESS, "ticket")
-    with pytest.raises(TicketRefused, match="ask the organiser for an invitation"):
+    with pytest.raises(TicketRefused, match="publishes no valid one; ask the organiser"):
         address_to_join(page.url, None)
     Path("invited").mkdir()
     Path("invited/tickets-aaaa").touch()

@@ -44,7 +44,7 @@ def test_status_says_so_unless_the_run_has_finished(is_verbose):
     waiting = dataclasses.replace(snapshot(), quorum=4, needs_upgrade=True)
     text, fields = told(waiting, is_verbose=is_verbose)
     assert UPGRADE_ADVICE in text
-    assert "1 peer besides the servers" in text
+    assert "1 participant besides the servers" in text
     assert (fields["state"], fields["needs_upgrade"], waiting.below_quorum(103.0)) == ("paused", True, False)
     text, fields = told(dataclasses.replace(waiting, over=True), is_verbose=is_verbose)
     assert UPGRADE_ADVICE not in text

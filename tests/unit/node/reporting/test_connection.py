@@ -92,7 +92,7 @@ def test_the_progress_line_has_the_own_tokens_and_the_end():
 @pytest.mark.parametrize(
     ("seeds", "circuits", "company", "words"),
     [
-        ({OTHER: "no route"}, [], 0, "no peer of the run answers (no route)"),
+        ({OTHER: "no route"}, [], 0, "nobody in the run answers (no route)"),
         ({OTHER: "refused", PEER: "reached"}, CIRCUIT, 1, "its relay does not answer"),
         ({OTHER: "reached", PEER: "refused"}, CIRCUIT, 0, None),
         ({OTHER: "refused"}, [], 1, None),

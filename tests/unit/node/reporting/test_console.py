@@ -98,7 +98,7 @@ def test_a_lone_commit_is_said_to_be_one() -> None:
     event = {"event": "commit", "round": 3, "outer_step": 2, "members": [PEER], "seconds": 0.5, "lone": True}
     for took_part in (True, False):
         text = str(describe(event | {"took_part": took_part}))
-        assert "alone, nobody else took part: such commits are discarded" in text
+        assert "alone, nobody else took part: such rounds are discarded" in text
     assert "alone" not in str(describe(event | {"lone": False}))
     assert "alone" in str(describe(event | {"averaged": False}))
 
@@ -115,12 +115,12 @@ def test_a_nodes_progress_says_so_as_long_as_it_is_true() -> None:
         return lines(((PROGRESS_EVERY * number, event) for number, event in enumerate(mixed, 1)), width=300)[-1]
 
     lone = {"event": "commit", "round": 3, "outer_step": 2, "members": [PEER], "lone": True}
-    assert "single peer" not in said_after()
+    assert "single node" not in said_after()
     assert str(MISSING["reason"]) not in said_after()
     assert said_after(MISSING).endswith(f"training; {missing(1, 2)}")
     assert str(MISSING["reason"]) not in said_after(MISSING, {"event": "state", "state": "training"})
-    assert said_after(lone).endswith("training; the last commit was made by a single peer")
-    assert "single peer" not in said_after(lone, lone | {"members": [PEER, OTHER], "lone": False})
+    assert said_after(lone).endswith("training; the last round was made by a single node")
+    assert "single node" not in said_after(lone, lone | {"members": [PEER, OTHER], "lone": False})
 
 
 def test_the_state_folder_says_both() -> None:
@@ -141,13 +141,13 @@ def test_what_going_over_to_another_chain_has_cost() -> None:
     }
     assert describe(event) == (
         "outer step 7: continues from the model of the others; "
-        "lost: 2 commits that the others do not have, with 5,120 of this "
+        "lost: 2 rounds that the others do not have, with 5,120 of this "
         "node's tokens and 300 tokens that this node had not contributed yet"
     )
-    assert "2 or more commits" in str(describe(event | {"lost_more": True}))
+    assert "2 or more rounds" in str(describe(event | {"lost_more": True}))
     plain = {"event": "resync", "round": 9, "outer_step": 7}
     assert describe(plain, 24) == "outer step 7/24: caught up with the others"
-    assert str(describe(plain | {"lost_more": True})).endswith("others; lost: commits that the others do not have")
+    assert str(describe(plain | {"lost_more": True})).endswith("others; lost: rounds that the others do not have")
     assert describe(plain | {"left_round": 0}, 24) == "outer step 7/24: fetched the state of the others"
 
 
@@ -174,7 +174,7 @@ def test_what_is_in_the_way_of_the_run_in_words() -> None:
     text = str(describe({"event": "unreached", "reasons": reasons}))
     assert "/ip4/127.0.0.1/tcp/0: connection refused; " in text
     assert text.endswith("and 2 more")
-    assert describe({"event": "unreached", "reasons": {}}) == "a peer of the run answers"
+    assert describe({"event": "unreached", "reasons": {}}) == "the run answers"
 
 
 def test_progress_tells_how_far_the_run_is() -> None:
@@ -298,20 +298,20 @@ def test_status_says_that_more_peers_train_than_the_run_is_made_for() -> None:
         shown, records=(*shown.records, msgspec.structs.replace(shown.records[0], peer="other")), capacity=1
     )
     text, found = told(shown)
-    assert f"2 peers train in a run sized for 1: {CROWDED}" in text
+    assert f"2 nodes train in a run sized for 1: {CROWDED}" in text
     assert found["capacity"] == 1
     for other in (replace(shown, capacity=2), replace(shown, capacity=None), replace(shown, over=True)):
         assert CROWDED not in told(other)[0]
 
 
 def test_status_says_that_the_head_is_of_one_peer_alone() -> None:
-    for lone, words in ((1, "the last commit was"), (3, "the last 3 commits were")):
+    for lone, words in ((1, "the last round was"), (3, "the last 3 rounds were")):
         text, found = told(replace(snapshot(), quorum=1, lone=lone))
-        assert f"{words} made by a single peer: {ALONE}" in text
+        assert f"{words} made by a single node: {ALONE}" in text
         assert found["lone_commits"] == lone
     for unknown in (0, None):
         text, found = told(replace(snapshot(), quorum=1, lone=unknown))
-        assert "single peer" not in text
+        assert "single node" not in text
         assert found["lone_commits"] is unknown
 
 
@@ -331,12 +331,14 @@ def test_status_shows_the_anchor_and_who_says_to_have_it() -> None:
     records.append(msgspec.structs.replace(shown.records[0], anchor=b"older", anchored=True))
     anchored = Snapshot(shown.address, tuple(records), 0, anchor, b"sealed")
     text, found = told(anchored, is_verbose=True, width=160)
-    assert "anchor: commit 070707070707, outer step 4 (round 6), in the chains of 1 of 2" in text
+    assert "has signed the history up to outer step 4, and 1 of 2 nodes and servers follow it" in text
     assert found["anchor"] == {"number": 17, "head": found["best"]}
     assert [peer["anchored"] for peer in found["peers"]] == [True, False, False]
 
 
-@pytest.mark.parametrize(("held", "words"), [(True, "is in this peer's chain"), (False, "is not in this peer's chain")])
+@pytest.mark.parametrize(
+    ("held", "words"), [(True, "is in this node's history"), (False, "is not in this node's history")]
+)
 def test_an_anchor_in_words(held: bool, words: str) -> None:
     event = {"event": "anchor", "number": 17, "commit": "ab" * 32, "round": 6, "height": 5, "held": held}
     assert words in str(describe(event))

@@ -125,10 +125,10 @@ DIVERGED = {"event": "diverged", "kind": "loss", "reason": "the training loss is
     ("recent", "words"),
     [
         ([commit()], None),
-        ([commit(averaged=False, share=0)], "no commit has averaged this node's work for 100"),
-        ([commit(share=0), {"event": "digest"}], "no commit has averaged this node's work"),
+        ([commit(averaged=False, share=0)], "no round has averaged this node's work for 100"),
+        ([commit(share=0), {"event": "digest"}], "no round has averaged this node's work"),
         ([commit(share=0), {"event": "state", "state": "observing"}], None),
-        ([commit(False, 0), {"event": "state", "state": "observing"}], "no commit has taken an outer step"),
+        ([commit(False, 0), {"event": "state", "state": "observing"}], "no round has taken an outer step"),
         ([DIVERGED, commit()], "training has diverged: the training loss is 60; lower the rate"),
         ([DIVERGED, {"event": "state", "state": "finished"}], "training has diverged"),
         ([DIVERGED, {"event": "recovered"}, commit()], None),

@@ -39,7 +39,7 @@ def test_a_node_that_lacks_something_is_unhealthy_and_its_cause_is_shown(tmp_pat
     (tmp_path / EVENT_FILE).write_text("".join(json.dumps(event | {"t": time.time()}) + "\n" for event in events))
     assert check_health(tmp_path, 60, as_json=True) == code
     lines = shortcomings(replace(snapshot(), reports={PEER: report(rest=(state, "gated"))}), 103.0)
-    assert lines == [f"{state}: 1 peer (reef: gated)"] * code
+    assert lines == [f"{state}: 1 node (reef: gated)"] * code
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""What a node says while no peer of the run answers, and what peers say of the run they serve."""
+"""What a node says while nobody in the run answers, and what peers say of the run they serve."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_reasons_in_one_line() -> None:
     assert (
         format_reasons(REFUSED)
-        == "no peer of the run answers yet, still trying: /ip4/127.0.0.1/tcp/9: connection refused"
+        == "nobody in the run answers yet, still trying: /ip4/127.0.0.1/tcp/9: connection refused"
     )
 
 

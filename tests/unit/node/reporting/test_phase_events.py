@@ -30,7 +30,7 @@ def test_a_pause_is_healthy_while_the_node_lives_and_a_new_phase_gets_time(tmp_p
 
 
 def test_the_console_says_who_paused_and_whether_to_upgrade():
-    assert "the archive has paused the run at outer step 5/9 (why)" in describe(
+    assert "the server has paused the run at outer step 5/9 (why)" in describe(
         PAUSED | {"delegate": "x", "reason": "why"}
     )
     told = {"event": "announcement", "text": "Hello"}

@@ -44,4 +44,4 @@ def test_the_reason_names_the_limit_and_whether_a_port_helps(case, limit, port):
 
 def test_the_status_says_why_nodes_stand_by():
     text, _ = told(replace(snapshot(), reports={PEER: report(rest=(STANDING_BY, reason_for()))}))
-    assert "standing by: 1 peer (reef: 12 nodes train, and with its" in text
+    assert "standing by: 1 node (reef: 12 nodes train, and with its" in text

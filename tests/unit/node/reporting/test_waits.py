@@ -40,7 +40,7 @@ def told(events, seconds, every_second=lambda now: None, step=1):
 @pytest.mark.parametrize(
     ("events", "words"),
     [
-        ([{"event": "looking"}], "connecting to the run's peers"),
+        ([{"event": "looking"}], "connecting to the run,"),
         ([{"event": "state", "state": "starting"}, {"event": "preparing", "task": "trainer"}], "loading PyTorch"),
         ([{"event": "start"}], "loading the run's weights"),
         ([{"event": "state", "state": "waiting", "reason": "1 of 2 peers"}], "next round.*1 of 2 peers"),

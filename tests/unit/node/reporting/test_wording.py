@@ -74,8 +74,8 @@ def test_the_status_of_a_crowd_with_slow_links_fits_a_screen_and_keeps_the_rewin
     screen = told(shown, width=80)[0].splitlines()
     assert len(screen) < 24
     assert screen[0] == "40.0 % done, 9k tokens"
-    assert "the archive can rewind the run to outer steps 0 to 4" in screen
-    assert "more messages and 57 more peers" in screen[-1]
+    assert "the server can rewind the run to outer steps 0 to 4" in screen
+    assert "more messages and 57 more nodes" in screen[-1]
 
 
 @pytest.mark.parametrize(

@@ -223,7 +223,7 @@ def test_a_download_does_not_pass_off_its_old_state_when_nobody_answers(run):
         for peer in run.peers.values():
             peer.stop()
         await asyncio.sleep(200)
-        with pytest.raises(NetworkError, match="no peer has sent trained weights for 30 s"):
+        with pytest.raises(NetworkError, match="nobody has sent trained weights for 30 s"):
             await run.download("late")
 
     run.network.run(main(), limit=600)

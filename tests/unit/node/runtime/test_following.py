@@ -227,7 +227,7 @@ def test_a_node_waits_for_what_a_change_needs_and_leaves_if_it_is_shut_out(live)
         short.clear()
         await asyncio.sleep(60)
         assert calls == ["end", "start", "load", "train"]
-        with pytest.raises(NetworkError, match="admits only listed peers"):
+        with pytest.raises(NetworkError, match="admits only listed peer ids"):
             await steer("set", round={"quorum": 1}, access={"admit": "list", "peers": [OWNER.peer_id]})
 
     live(owner)

@@ -88,7 +88,7 @@ def test_members_that_failed_audits_keep_only_their_checked_credit_until_they_ar
     provenance = audited(counted, records)
     table, notes, others = _contributors(asdict(provenance) | {"model": {}, "tokens": 8800})
     assert table[2:] == ["| `honest` | `a` | 300 | 75.0% |", "| `faulty` | `b` | 100 | 25.0% |"]
-    assert "3 members that audits have not found (8,400 tokens) is not credited" in notes[0]
+    assert "3 nodes that audits have not found (8,400 tokens) is not credited" in notes[0]
     assert others == []
     assert audited(provenance, records) == audited(provenance, {}) == provenance
     assert audited(provenance, {peer: TrackRecord(peer) for peer in names}) == counted

@@ -60,7 +60,7 @@ def test_a_folder_of_checkpoints_gives_the_steps_that_it_has(tmp_path, capsys):
     for source, option, words in (
         (tmp_path, "--step=15", "choose one of 10, 20"),
         (tmp_path / "step-00000020.json", "--step=10", "choose one of 20"),
-        (tmp_path, "--average", "only an archive has them"),
+        (tmp_path, "--average", "only a server has them"),
     ):
         assert run(["export", str(source), "-o", str(tmp_path / "out"), option]) != 0
         assert words in capsys.readouterr().err

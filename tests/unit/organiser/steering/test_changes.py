@@ -107,7 +107,7 @@ def test_bad_changes_are_refused(made, words, flags, message):
 
 
 def test_the_wrong_key_is_refused(made):
-    with pytest.raises(UsageError, match="only its owner"):
+    with pytest.raises(UsageError, match="only its organiser"):
         check_owner(made().sign(OWNER), OTHER, Path("other.key"))
 
 

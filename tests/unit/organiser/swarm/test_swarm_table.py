@@ -88,7 +88,7 @@ def test_table_shows_what_the_issue_asks_for() -> None:
 def test_it_says_while_too_few_take_part() -> None:
     ledger = filled()
     lone, few = (
-        "the last commit was made by a single peer",
+        "the last round was made by a single node",
         "below its quorum: 1 of 2 peers that a round needs are here",
     )
 
