@@ -97,8 +97,8 @@ def host(
     By default, only those with the printed link can join or watch. The server shares the data, relays and averages for
     the nodes, keeps a copy of the run, and serves its page. If the model fits, it also evaluates and audits.
 
-    Started again with the same state folder, it resumes the run with the same options, except those that you give. A
-    restart can also move the deadline.
+    Started again with the same state folder, it resumes the run with the server's earlier options, except those that
+    you give. A restart can also move the deadline.
 
     Examples:
 

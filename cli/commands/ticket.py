@@ -84,7 +84,9 @@ def issue(
         int,
         option("--speed", "Give up to N times the median node's weight. Only for nodes that you trust.", min=1),
     ] = 1,
-    public: Annotated[bool, option("--public", "Make the page's invitation for --admit earned.")] = False,
+    public: Annotated[
+        bool, option("--public", "Make the page's invitation, with which strangers earn admission.")
+    ] = False,
 ) -> int:
     """Print a new invitation, with which a volunteer joins.
 

@@ -719,9 +719,8 @@ class Steering:
         given = await self._publish()
         if self._log.newest.owners is not phase:
             raise UsageError("another change was signed at the same time, and has won; see `atoll run history`")
-        say(
-            f"signed change {phase.number} at outer step {phase.outer_step}; {several(len(given), 'participant')} took it"
-        )
+        takers = several(len(given), "participant")
+        say(f"signed change {phase.number} at outer step {phase.outer_step}; {takers} took it")
         nodes = frozenset(peer for peer in nodes if phase.manifest.admits(peer, self._transport.passes))
         observers = {record.peer for record in self.records if record.state == "observing"}  # They join a phase too.
         followed = await self._wait_for(nodes, phase, wait, nodes_in) - (observers - nodes)
@@ -768,9 +767,8 @@ class Steering:
         given, nodes = await self._publish(), self._nodes(self._records)
         followed = nodes.intersection(given)
         rest = "; the others get it from them" if nodes - followed else ""
-        say(
-            f"{several(len(given), 'participant')} took it, among them {len(followed)} of {several(len(nodes), 'node')}{rest}"
-        )
+        takers = several(len(given), "participant")
+        say(f"{takers} took it, among them {len(followed)} of {several(len(nodes), 'node')}{rest}")
         return {"given_to": len(given), "nodes": len(nodes), "followed": len(followed)}
 
     async def _secure(self, bases: Sequence[Base]) -> None:

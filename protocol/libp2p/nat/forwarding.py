@@ -57,8 +57,8 @@ def peer_ports(listen: Iterable[str], announce: Iterable[str], page_port: int | 
     forwarded = {(outside or ports)[0]: ports[0]}
     if page_port in forwarded:
         raise UsageError(
-            f"the router cannot forward port {page_port} to both the page and the peers; a port after the public name "
-            "is the peers', so give the name alone"
+            f"the router cannot forward port {page_port} to both the page and the nodes; a port after the public name "
+            "is the nodes', so give the name alone"
         )
     if page_port:
         forwarded[page_port] = page_port
