@@ -51,12 +51,10 @@ def generate(
     temperature: Annotated[
         float, option("--temperature", "Sampling temperature; 0 picks the likeliest token.", min=0, max=10)
     ] = 0.7,
-    seed: Annotated[int, option("--seed", "The sampling seed. The same seed gives the same text.", min=0)] = 0,
+    seed: Annotated[int, option("--seed", "The sampling seed.", min=0)] = 0,
     device: DeviceOption = "auto",
     json: JsonOption = False,
-    chat: Annotated[
-        bool, option("--chat", "Answer --prompt in the run's chat template, or without it hold a conversation.")
-    ] = False,
+    chat: Annotated[bool, option("--chat", "Chat, or only answer --prompt.")] = False,
     system: Annotated[
         str | None,
         option("--system", "The system message of --chat; '' omits it.", "TEXT", default="the one of the run's data"),
@@ -65,7 +63,7 @@ def generate(
         int | None,
         option(
             "--held-out",
-            "Show so many held-out questions, each with its reference, the base's answer and the current one.",
+            "Answer this many held-out questions, beside the reference and the base model.",
             "COUNT",
             min=1,
         ),
@@ -81,15 +79,11 @@ def generate(
 ) -> int:
     """Generate text from a prompt with a trained model.
 
-    `atoll swarm` saves a checkpoint in its output folder, and a node saves them under checkpoints/ in its state folder.
-
     Examples:
 
       atoll generate runs/demo-20260131-120000/checkpoint --prompt 'import os' --length 200
 
       atoll generate runs/tuned --chat
-
-      atoll generate runs/tuned --chat --prompt 'When is high water?'
 
       atoll generate ADDRESS --held-out 5
     """

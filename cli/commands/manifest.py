@@ -22,8 +22,7 @@ if TYPE_CHECKING:
     from atoll.protocol.rules.manifest import Manifest
 
 manifest_app = typer.Typer(
-    help="Create, show, sign and check a run's manifest. Write a draft with `new`, edit it and `sign` it; then "
-    "`atoll bootstrap` starts the run.",
+    help="Create, show, sign and check a run's manifest.",
     no_args_is_help=True,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120},
 )
@@ -41,8 +40,7 @@ def show(
 ) -> int:
     """Show a manifest's fields, its run id and whether its signature is valid.
 
-    In a large draft, values that are slow to compute are shown as "auto", and so is the run id. With --json they are
-    computed, unless that needs a download or files that are not on this machine.
+    Values that are slow to compute are shown as "auto". --json computes those for which this machine has the files.
     """
     from atoll.organiser.drafts.manifest_draft import naming
     from atoll.organiser.drafts.manifest_preview import missing_inputs, preview
@@ -87,8 +85,7 @@ def sign(
 ) -> int:
     """Compute the missing and "auto" values of a manifest, and sign it with your key.
 
-    FILE is updated in place and keeps its comments and order. KEYFILE makes you the run's owner. Keep it safe:
-    anyone who has it can sign as you, and it cannot be recovered.
+    FILE is updated in place. Keep KEYFILE safe: anyone who has it can sign as you, and it cannot be recovered.
 
     Example:
 
@@ -119,8 +116,7 @@ def sign(
 def check(file: FileArgument) -> int:
     """Check that a manifest is ready to run, and summarise its model and data.
 
-    The exit code is 3 if the manifest has a problem or is not signed. Settings that have no effect, and more
-    than four epochs, produce a warning.
+    The exit code is 3 if the manifest has a problem or is not signed.
     """
     from atoll.node.models.files import looking_in
     from atoll.organiser.drafts.manifest_verify import data_here, verify

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 DEFAULT_KEY = Path("owner.key")
 
-ticket_app = typer.Typer(help="Invite volunteers to a run that admits peers by ticket.", no_args_is_help=True)
+ticket_app = typer.Typer(help="Make, list and revoke invitations.", no_args_is_help=True)
 
 
 def parse_duration(text: str) -> float:
@@ -72,12 +72,12 @@ def issue(
         str | None,
         option(
             "--expires",
-            "How long it lasts, such as 12h or 8w. Its nodes leave at the end.",
+            "When its nodes must leave, such as 12h or 8w from now.",
             "DURATION",
             default="until well after the run's predicted end, or else 1y",
         ),
     ] = None,
-    label: Annotated[str, option("--label", "A note on whom it is for. The run's peers can read it.")] = "",
+    label: Annotated[str, option("--label", "A note, which the run's nodes can read.")] = "",
     json: JsonOption = False,
     timeout: TimeoutOption = 20.0,
     speed: Annotated[
@@ -85,14 +85,13 @@ def issue(
         option("--speed", "Give up to N times the median node's weight. Only for nodes that you trust.", min=1),
     ] = 1,
     public: Annotated[
-        bool, option("--public", "Make the invitation that the page publishes where strangers earn admission.")
+        bool, option("--public", "Make the page's invitation, with which strangers earn admission.")
     ] = False,
 ) -> int:
-    """Issue a ticket, and print the invitation with which a volunteer joins.
+    """Print a new invitation, with which a volunteer joins.
 
-    The invitation is the only thing on standard output. It works wherever a run address does. It contains a secret
-    that is stored nowhere, so send it privately. The exit code is 2 if KEYFILE is not the owner's key, and 4 if no
-    bootstrap peer answers.
+    It is the only thing on standard output, and works wherever a run address does. It contains a secret that is stored
+    nowhere, so send it privately. The exit code is 2 if the key is wrong, and 4 if no server answers.
 
     Examples:
 
@@ -103,9 +102,9 @@ def issue(
     seconds = None if expires is None else parse_duration(expires)
     label = repair_text(label).strip()
     if uses > MAX_USES:
-        raise UsageError(f"a ticket admits at most {MAX_USES} identities, found --uses {uses}; issue several tickets")
+        raise UsageError(f"an invitation admits at most {MAX_USES} nodes, found --uses {uses}; issue several")
     if public and (speed > 1 or uses != 1):
-        raise UsageError(f"a public ticket has {MAX_USES} uses and no speed; leave out --uses and --speed")
+        raise UsageError(f"a public invitation has {MAX_USES} uses and no speed; leave out --uses and --speed")
     if public:
         uses = MAX_USES
     if speed > 1 and not uses:
@@ -129,8 +128,8 @@ def issue(
     admits = f"admits {uses} {'identities' if uses > 1 else 'identity'}" if uses else "allows reading"
     admits += f" at speed {speed}" if speed > 1 else ""
     typer.echo(
-        f"atoll: ticket {row['id']} {admits} until {format_time(row['expires'])}; keep the invitation private, and use "
-        f"it as in `atoll {'node' if uses else 'status'} INVITATION`",
+        f"atoll: invitation {row['id']} {admits} until {format_time(row['expires'])}; keep it private, and use it as "
+        f"in `atoll {'node' if uses else 'status'} INVITATION`",
         err=True,
     )
     return 0
@@ -140,7 +139,7 @@ def issue(
 def list_tickets(
     address: AddressArgument, key: KeyOption = DEFAULT_KEY, json: JsonOption = False, timeout: TimeoutOption = 20.0
 ) -> int:
-    """List a run's tickets with their state and the peers that have used them.
+    """List a run's invitations, and the nodes that have used them.
 
     Examples:
 
@@ -154,7 +153,7 @@ def list_tickets(
     if json:
         print_json({"tickets": rows})
     else:
-        typer.echo(_table(rows) if rows else "the run has no tickets yet; `atoll ticket issue` makes one")
+        typer.echo(_table(rows) if rows else "the run has no invitations yet; `atoll ticket issue` makes one")
     return 0
 
 
@@ -185,20 +184,18 @@ def revoke(
         str,
         typer.Argument(
             metavar="TICKET",
-            help="The ticket's id or its first digits, its label, or the name or id of a peer that has used it.",
+            help="The invitation's id or its first digits, its label, or the name or id of a node that has used it.",
         ),
     ],
     key: KeyOption = DEFAULT_KEY,
     json: JsonOption = False,
     timeout: TimeoutOption = 20.0,
 ) -> int:
-    """Revoke a ticket, which removes all its peers from the run. What they have contributed stays.
+    """Revoke an invitation, which removes all its nodes from the run. What they have contributed stays.
 
-    A revocation cannot be undone, but a node can return with a new invitation and its old state folder.
+    This cannot be undone, but a node can return with a new invitation.
 
     Examples:
-
-      atoll ticket revoke @address 3f9ac2d8 --key owner.key
 
       atoll ticket revoke @address brisk-puffin --key owner.key
     """
@@ -207,7 +204,7 @@ def revoke(
         print_json(row)
     else:
         names = printable(", ".join(filter(None, row["names"])))
-        line = f"revoked ticket {row['id']}; identities that had used it: {row['used']}"
+        line = f"revoked invitation {row['id']}; nodes that had used it: {row['used']}"
         typer.echo(f"{line} ({names})" if names else line)
     return 0
 
@@ -218,10 +215,8 @@ def new_link(
 ) -> int:
     """Replace the run's private link, and print the new one for each of its servers.
 
-    The nodes that came by the old link leave the run, because a stranger may be among them. What they have contributed
-    stays, and each returns when it is started with the new link. Those with a personal invitation stay.
-
-    A run with tickets whose link only opened the page gets one that also admits nodes.
+    Nodes that came by the old link leave the run, and their work stays. Each can return with the new link. Those with a
+    personal invitation stay. The new link admits nodes, even if the old one only opened the page.
 
     Examples:
 
@@ -241,7 +236,7 @@ def new_link(
 
 def _fate_of_members(revoked: list[Row]) -> str:
     if not revoked:
-        return "the page now opens only with this link, with which anybody can also join; the present members stay"
+        return "the page now opens only with this link, with which anybody can also join; the present nodes stay"
     count = sum(row["used"] for row in revoked)
     if not count:
         return "the old link no longer works; no node had joined by it"

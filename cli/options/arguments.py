@@ -37,7 +37,7 @@ DeviceOption = Annotated[
     str,
     device_option(
         "--device",
-        "auto, cpu, mps, cuda or cuda:N. auto takes the GPU with most free memory.",
+        "cpu, mps, cuda, cuda:N, or auto for the GPU with most free memory.",
         "NAME",
         callback=_device,
     ),
@@ -47,7 +47,7 @@ OffloadOption = Annotated[
     device_option("--offload", "Keep the run's state on disk or in RAM (none). auto uses the disk if RAM is short."),
 ]
 EncodeOption = Annotated[
-    Encode, device_option("--encode", "Where to encode contributions, with equal results. auto prefers a CUDA device.")
+    Encode, device_option("--encode", "Where to compress updates, with equal results. auto prefers a CUDA device.")
 ]
 ThreadsOption = Annotated[int, device_option("--threads", "CPU threads; 0 chooses automatically.", min=0, max=1024)]
 DataOption = Annotated[
@@ -60,8 +60,8 @@ DataCacheOption = Annotated[
     float, data_option("--data-cache", "Disk space for shards of the data.", "GB", min=0, max=1e6)
 ]
 ClientOption = Annotated[bool, network_option("--client", "Only dial out. Not with --listen or --announce.")]
-SeedOption = Annotated[int | None, option("--seed", "The seed of this process's random choices.", env=True, min=0)]
-_timeout = partial(option, "--timeout", "How long to wait for the run to answer.", "SECONDS", min=1)
+SeedOption = Annotated[int | None, option("--seed", "The random seed.", env=True, min=0)]
+_timeout = partial(option, "--timeout", "How long to wait for an answer.", "SECONDS", min=1)
 TimeoutOption = Annotated[float, _timeout(env=True)]
 QueryTimeoutOption = Annotated[float, _timeout()]
 """For quick queries, which must not inherit the long ``ATOLL_TIMEOUT`` of a node's container."""
@@ -70,7 +70,7 @@ ReaderStateOption = Annotated[
     Path | None,
     option(
         "--state",
-        "With an address: keep the peer identity and any download here. A run that admits only listed peers needs it.",
+        "With an address: keep the identity and downloads here. A run with an access list needs it.",
         "DIR",
         default="a temporary folder",
     ),
@@ -89,9 +89,7 @@ def _owners_key(path: Path) -> Path:
     return keys[0] if len(keys) == 1 else path
 
 
-KeyOption = Annotated[
-    Path, option("--key -k", "The owner's key, which signed the manifest.", "KEYFILE", callback=_owners_key)
-]
+KeyOption = Annotated[Path, option("--key -k", "The owner's key.", "KEYFILE", callback=_owners_key)]
 
 
 def warn_unused(ctx: typer.Context, reason: str, *names: str) -> None:
