@@ -31,8 +31,9 @@ from ...node.models.model_hub import hub, move_to  # noqa: F401 (fixtures)
 SHRUNK = "--set model.layers=1 --set model.width=40 --set model.ffn=16 --context 16"
 """The choice follows the preset's name, so the model itself can be small."""
 PADDED_ROWS = 320
-QK_NORMS = 12 * 2 * 64
 """The rows for the 290 tokens of the tiny tokenizer."""
+QK_NORMS = 12 * 2 * 64
+"""The parameters of QK-norm in ``60m``, which it has only with a tokenizer."""
 PLAN = "plan --up 1Gbit --tokens 1M"
 
 
