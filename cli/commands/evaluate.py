@@ -8,6 +8,7 @@ import importlib.util
 import json
 import os
 import sys
+import threading
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -79,7 +80,9 @@ def _task(questions: Path) -> dict[str, Any]:
     return {
         "task": questions.stem,
         "output_type": "multiple_choice",
-        "metric_list": [{"metric": "acc"}, {"metric": "acc_norm"}],
+        "metric_list": [
+            {"metric": name, "aggregation": "mean", "higher_is_better": True} for name in ("acc", "acc_norm")
+        ],
         "dataset_path": "json",
         "dataset_kwargs": {"data_files": {"test": str(questions)}},
         "test_split": "test",
@@ -93,12 +96,15 @@ def _results(folder: Path, record: dict[str, Any], tasks: list[Any], limit: int 
     import lm_eval
     from lm_eval.models.huggingface import HFLM
     from lm_eval.tasks import TaskManager
+    from tqdm import tqdm
     from transformers import AutoTokenizer
 
     from atoll.node.hub.session import adapt_session
     from atoll.node.training.device import choose_device
     from atoll.organiser.exports.model_card import loader_of
 
+    # tqdm's own lock is a semaphore, which Python reports as leaked because atoll skips the interpreter's shutdown.
+    tqdm.set_lock(threading.RLock())
     adapt_session()
     _, class_name = loader_of({"multimodal": False} | record)
     loader = getattr(importlib.import_module(record["format"]), class_name)

@@ -70,7 +70,8 @@ def export(
         bool, option("--private/--public", "Who can download the upload. A public repository needs --public.")
     ] = True,
     step: Annotated[
-        int | None, option("--step", "Export this outer step, from the run's archive.", "N", default="newest", min=0)
+        int | None,
+        option("--step", "Export this outer step, from the server's copy of the run.", "N", default="newest", min=0),
     ] = None,
     average: Annotated[
         bool | None,
@@ -154,7 +155,7 @@ def export(
         if record["uncredited"]:
             print_warning(
                 f"the source does not know who contributed {record['uncredited']:,} of the tokens; "
-                "an archive can complete the model card"
+                "a server that keeps the run's history can complete the model card"
             )
         url = None
         if push_to_hub is not None:

@@ -101,8 +101,8 @@ def swarm(
     These are the processes of a real run, on 127.0.0.1. At the end, the swarm writes loss.png, sample.txt, report.json
     and the final checkpoint.
 
-    By default it trains on at least 1.2M tokens. With another model, data or settings, it aims for four minutes. A
-    manifest has its own length.
+    By default it trains on at least 1.2M tokens. With another model, data or settings, it aims for four minutes, but
+    stops before it would only memorise small data. A manifest has its own length.
 
     Examples:
 

@@ -42,21 +42,21 @@ class _ModelFiles(Table):
     """A Hugging Face tokenizer, by Hub name or as the organiser's folder. Without one, the built-in model reads
     bytes."""
     tokenizer_revision: str | None = Field(default=None, pattern=REVISION)
-    """The Hub commit of the tokenizer. Without it, the run's peers serve the tokenizer."""
+    """The Hub commit of the tokenizer. Without it, the run itself serves the tokenizer."""
     tokenizer_hash: str | None = Field(default=None, pattern=SHA256)
     """The SHA-256 of the list of the tokenizer's files and their hashes."""
     init_from: str | None = None
     """The checkpoint or adapter that the trained tensors start from. Signing replaces the path by an alias."""
     initial_hash: str | None = Field(default=None, pattern=SHA256)
-    """The SHA-256 of the list that pins those initial weights, which the run's peers serve."""
+    """The SHA-256 that pins those initial weights, which the run itself serves."""
     cuts: str | None = Field(default=None, pattern=r"^[1-9]\d{0,3}(,[1-9]\d{0,3}){0,62}$")
     """The first layer of each pipeline stage after the first, counted from 0 and separated by commas."""
     stage_hashes: str | None = Field(default=None, pattern=r"^[0-9a-f]{64}(,[0-9a-f]{64})+$")
-    """The SHA-256 of the list that pins each stage's initial weights, if they come from files."""
+    """The SHA-256 that pins each stage's initial weights, if they come from files."""
     stage: int | None = Field(default=None, ge=0)
     """The stage that a checkpoint holds. A run's manifest never sets it."""
     license_hash: str | None = Field(default=None, pattern=SHA256)
-    """The SHA-256 of the list that pins the licences of a base or tokenizer from a folder, which exports contain."""
+    """The SHA-256 that pins the licences of a base or tokenizer from a folder, which exports contain."""
 
     @model_validator(mode="after")
     def _check_tokenizer(self) -> Self:
@@ -175,15 +175,15 @@ class HFModelConfig(_ModelFiles):
     name: str = Field(min_length=1)
     """The model's Hub name, or the organiser's folder. Signing replaces a folder by an alias."""
     revision: str | None = Field(default=None, pattern=REVISION)
-    """The Hub commit of the model. Without it, the run's peers serve the model."""
+    """The Hub commit of the model. Without it, the run itself serves the model."""
     config_hash: str | None = Field(default=None, pattern=SHA256)
-    """The SHA-256 of the list of the configuration files and their hashes."""
+    """The SHA-256 that pins the configuration files."""
     weights_hash: str | None = Field(default=None, pattern=SHA256)
-    """The SHA-256 of the list of the safetensors files and their hashes."""
+    """The SHA-256 that pins the safetensors files."""
     layer_hashes: str | None = Field(default=None, pattern=r"^[0-9a-f]{64}(,[0-9a-f]{64})+$")
     """For each pipeline stage, the SHA-256 of the list of its layers and their hashes, instead of ``weights_hash``."""
     from_scratch: bool = False
-    """Whether the run starts from random weights, which the run's peers serve, instead of the pretrained ones."""
+    """Whether the run starts from random weights, which the run itself serves, instead of the pretrained ones."""
     context: int = Field(default=1024, ge=8, le=1 << 20)
     """The number of tokens in one training sequence."""
     any_context: bool | None = None
@@ -309,7 +309,7 @@ class InnerConfig(Table):
     weight_decay: float = Field(default=INNER["weight_decay"], ge=0, le=10)
     """The decoupled weight decay, which spares embeddings, the head, norms, biases and other gains."""
     batch: int = Field(default=INNER["batch"], ge=1, le=1 << 16)
-    """The number of sequences (sample units) in one inner step of one peer."""
+    """The number of sequences in one node's inner step."""
     warmup: float = Field(default=INNER["warmup"], ge=0, le=0.5)
     """The fraction of the run over which the learning rate rises to its peak."""
     decay: ScheduleName = INNER["decay"]

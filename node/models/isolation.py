@@ -1,4 +1,8 @@
-"""Which models can keep the examples of one sequence apart. This module does not import torch."""
+"""Which models can keep the examples of one sequence apart. This module does not import torch.
+
+They are a tested list, because the answer is signed into the manifest. A probe would need torch, and would pass a
+hybrid model whose test layers happen to be attention.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The named sizes of the built-in model, and the default settings of the inner optimizer.
 
 A name such as ``60m`` is the parameter count with a byte vocabulary. ``demo`` and the values of ``INNER`` were chosen
-with ``bench/learning_sweep.py`` (see docs/dev/decisions.md).
+with ``bench/learning_sweep.py`` (see bench/figures.md).
 """
 
 from __future__ import annotations

@@ -145,6 +145,19 @@ def step_tokens(manifest: Manifest) -> int:
     return InnerConfig.from_table(manifest.inner).batch * read_model_table(manifest.model).context
 
 
+def _round_tokens(manifest: Manifest, peers: int) -> int:
+    return manifest.round_tokens or step_tokens(manifest) * peers * manifest.round.inner_steps
+
+
+def within_epoch_limit(manifest: Manifest, peers: int, rounds: int) -> int:
+    """Return ``rounds``, or fewer if so many would pass :func:`epoch_limit`. The least is one."""
+    epoch = epoch_of(manifest, None)
+    if epoch is None or manifest.round.by == "time":
+        return rounds
+    most = epoch_limit(manifest, epoch.tokens) * epoch.tokens / _round_tokens(manifest, peers)
+    return max(int(min(rounds, most)), 1)
+
+
 def run_epochs(manifest: Manifest, peers: int | None = None, folder: Path | None = None) -> tuple[list[str], list[str]]:
     """Return lines and warnings on how a run uses its data. Where that depends on it, ``peers`` nodes are assumed."""
     rules, epoch = manifest.round, epoch_of(manifest, folder)
@@ -158,14 +171,11 @@ def run_epochs(manifest: Manifest, peers: int | None = None, folder: Path | None
     if rules.by == "time":
         line = f"epochs: one for every {round(epoch.tokens * fill):,} tokens that the nodes train in the run's time"
         lines = [line, *source_lines(epoch.tokens, epoch)]
-    elif manifest.round_tokens:
-        tokens = manifest.round_tokens * manifest.budget.rounds
-        lines, warnings = describe_epochs(tokens, epoch, most=most, fill=fill)
     else:
-        step = step_tokens(manifest) * peers
-        tokens = step * rules.inner_steps * manifest.budget.rounds
+        tokens = _round_tokens(manifest, peers) * manifest.budget.rounds
         trainers = several(peers, "lane" if manifest.stages.count > 1 else "node")
-        lines, warnings = describe_epochs(tokens, epoch, f" with {trainers}", most, fill)
+        condition = "" if manifest.round_tokens else f" with {trainers}"
+        lines, warnings = describe_epochs(tokens, epoch, condition, most, fill)
     data = DataConfig.from_table(manifest.data)
     index = _index(data, folder)
     if index is not None:

@@ -34,7 +34,7 @@ MIN_ROUNDS = 20
 SPARSE_ROUNDS = 130
 """The fewest rounds with which ``sparse`` is chosen.
 
-Its error feedback needs many rounds (docs/dev/compare.md).
+Its error feedback needs many rounds (bench/figures.md).
 """
 FRAGMENTS = 4
 """With this many fragments, the link can be busy all the time while the overlap is only a quarter of a round."""
@@ -204,7 +204,7 @@ def _suited_batch(job: Job, replicas: int) -> int:
 
 
 def _candidates(job: Job, fixed: Mapping[str, Any], stages: int, formats: Sequence[Format]) -> Iterator[Settings]:
-    """Yield settings in the order of their cost in learning, as measured in docs/dev/compare.md."""
+    """Yield settings in the order of their cost in learning, as measured in bench/figures.md."""
     replicas = sum(as_nodes(machine, stages).count for machine in job.machines) // stages
     batch = fixed.get("batch") or _suited_batch(job, replicas)
     if "batch" not in fixed:

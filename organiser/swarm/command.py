@@ -261,7 +261,7 @@ def _plan(run: _Run, manifest: Manifest) -> tuple[Manifest, Plan]:
     """Measure, choose the number of rounds, sign, and write ``manifest.toml`` and the owner's key."""
     from atoll.node.models.config import read_model_table, to_toml
     from atoll.node.models.files import publish
-    from atoll.organiser.drafts.data_checks import run_epochs
+    from atoll.organiser.drafts.data_checks import run_epochs, within_epoch_limit
     from atoll.protocol.sync.files import files_beside
     from atoll.protocol.wire.identity import load_or_create_identity
 
@@ -281,22 +281,25 @@ def _plan(run: _Run, manifest: Manifest) -> tuple[Manifest, Plan]:
     manifest = fitted(manifest, options, costs, run.cores)
     if options.draft.tokens is not None:
         fixed = manifest.budget.rounds
+    lanes = lanes_of(options.nodes, manifest.stages.count)
     plan = plan_rounds(
         costs,
-        nodes=lanes_of(options.nodes, manifest.stages.count),
+        nodes=lanes,
         cores=run.cores,
         inner_steps=manifest.round.inner_steps,
         fragments=manifest.round.fragments,
         seconds=seconds,
         spent=run.elapsed(),
     )
+    if fixed is None and options.minutes is None and options.data is not None:
+        fixed = within_epoch_limit(manifest, lanes, plan.rounds)
     if fixed is not None:
         plan = Plan(fixed, plan.start, plan.per_round, plan.finish)
     manifest = manifest.replace(budget={"rounds": plan.rounds})
     if is_measured:
         run.say(f"an inner step takes {costs.step * 1000:.1f} ms, and the run about {format_duration(plan.total)}")
     if options.data is not None:
-        lines, warnings = run_epochs(manifest, lanes_of(options.nodes, manifest.stages.count))
+        lines, warnings = run_epochs(manifest, lanes)
         for line in lines:
             run.say(line)
         for warning in warnings:

@@ -1,4 +1,4 @@
-"""Who calls a round, and when, as pure functions of what one peer knows (docs/dev/round-policy.md).
+"""Who calls a round, and when, as pure functions of what one peer knows.
 
 :func:`what_is_due` says which round the coordinator should call now, whoever that is. :func:`our_turn` says whether
 this peer is that coordinator. Both also say when their answer may change without any news. :mod:`.round_trigger`

@@ -187,7 +187,7 @@ def test_a_member_that_is_clipped_away_earns_nothing_is_named_and_needs_no_rewin
             assert not credits.get("sim-p4")
 
         text = "\n".join((await propose_tuning(await terminal.open())).describe())
-        assert "The peer p4 was clipped heavily in" in text
+        assert "The node p4 was clipped heavily in" in text
         assert "  atoll run ban ADDRESS --key owner.key sim-p4" in text
         assert "--speed" not in text
 

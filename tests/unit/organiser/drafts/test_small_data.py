@@ -14,7 +14,7 @@ from atoll.node.data.loader import open_samples
 from atoll.node.models.catalog import spec_of
 from atoll.node.reporting.wording.lines import Wording
 from atoll.organiser.drafts import scaling
-from atoll.organiser.drafts.data_checks import epoch_limit, epoch_of, step_tokens
+from atoll.organiser.drafts.data_checks import epoch_limit, epoch_of, step_tokens, within_epoch_limit
 from atoll.organiser.drafts.examples import Examples
 from atoll.organiser.drafts.from_flags import read_flags
 from atoll.organiser.drafts.manifest_draft import read_draft
@@ -101,6 +101,15 @@ def test_a_chat_model_rehearses_for_ten_epochs(make, command):
 def test_a_swarm_rehearses(make):
     options = SwarmOptions(nodes=2, draft=read_flags({"model": "chat", "lora": 2, "data": ["chats"]}))
     assert template(options).data["rehearsal"] == 0.1
+
+
+@pytest.mark.slow
+def test_a_swarm_that_has_time_for_more_stops_at_the_limit_of_epochs(make):
+    manifest = template(SwarmOptions(nodes=2, draft=read_flags({"model": "chat", "lora": 2, "data": ["chats"]})))
+    rounds = within_epoch_limit(manifest, 2, 10_000)
+    round_tokens = 2 * step_tokens(manifest) * manifest.round.inner_steps
+    assert rounds * round_tokens <= 10 * epoch_of(manifest).tokens < (rounds + 1) * round_tokens
+    assert within_epoch_limit(manifest, 2, 1) == 1
 
 
 @pytest.mark.slow
