@@ -151,6 +151,7 @@ services:
       node-3: {condition: service_started}
     environment:
       <<: *node-environment
+      # The three named nodes are not replicas, because one container cannot belong to two services.
       # Each replica takes the first free state folder in here, and is named after it.
       ATOLL_NODES_FOLDER: /nodes
       ATOLL_FIRST_NODE: "4"

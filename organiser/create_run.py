@@ -51,7 +51,10 @@ from atoll.protocol.sync.files import files_beside
 from atoll.protocol.wire.identity import load_or_create_identity
 
 ASSUMED_BATCH = 32
-"""The samples per step by which first leases are sized if the organiser gives no batch size."""
+"""The samples per step by which first leases are sized if the organiser gives no batch size.
+
+It never sets a budget in samples, because a wrong guess would change the run's length by the same factor.
+"""
 LARGEST_BATCH = 1 << 16
 """The samples per step for which the weight cap and the largest lease then leave room."""
 TABLES = ("round", "outer", "codec", "state", "access")

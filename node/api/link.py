@@ -142,6 +142,7 @@ class Link(ABC):
             case Wanted():
                 self.is_wanted = True
             case Dismissed():
+                # If ``run.finished`` ended the loop instead, a script would save its local weights as the result.
                 self._failure, self.is_wanted = SystemExit(0), True
                 self.on_dismissed()
             case Failed():

@@ -122,7 +122,7 @@ class FollowingSchedule(Schedule):
     """A scheduler whose rates follow the run, as if it had been made for the run's length.
 
     A warm-up in steps counts this peer's own steps, from where the run was when it joined. A schedule without a length
-    is not stretched.
+    is not stretched. A late peer does not repeat the warm-up, or one with short sessions would never reach the peak.
     """
 
     def __init__(self, scheduler: Any, curve: RateCurve, interval: int, remedy: str) -> None:

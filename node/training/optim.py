@@ -222,6 +222,8 @@ class Muon:
     iteration. A parameter may stack several matrices, such as query, key and value, and each is orthogonalised
     separately. Matrices of equal shape are batched, with tall ones transposed, because call overhead dominates in a
     small model. A large model uses several batches, since a single one would need more memory than a training step.
+
+    PyTorch's own Muon cannot separate stacked matrices, and computes in bfloat16, which many CPUs emulate slowly.
     """
 
     def __init__(

@@ -62,6 +62,7 @@ def should_unpack(draft: Draft, examples: Examples, trained: float, peers: int) 
     """Return whether each example gets its own sequence. That would change what a given batch means.
 
     Beside weighted plain text, whose sequences stay full, it would leave the examples a fraction of their share.
+    A shorter context is no substitute, because one long example would defeat it, and later data would be cut.
     """
     if draft.values.keys() & {"data.packing", *_OWN_STEP} or examples.has_weighted_text:
         return False

@@ -61,7 +61,8 @@ WARMUP_STEPS, MIN_WARMUP, MAX_WARMUP = 40, 0.02, 0.2
 """The steps of the usual warm-up, and the smallest and the largest share of a run that any warm-up takes."""
 USUAL_MOMENTUM, MUON_MOMENTUM = 0.95, 0.85
 """Muon's usual momentum remembers 20 steps, which is longer than a short round. That of a new run remembers about 7,
-and the outer momentum supplies the longer memory. In the small models that were tried, one process prefers it too."""
+and the outer momentum supplies the longer memory. In the small models that were tried, one process prefers it too.
+Clearing it after each outer step did not help in trials with one seed."""
 WHOLE_BATCH_BETA2, MAX_BETA2 = 0.95, 0.99
 """AdamW's β₂ for one process with the whole batch, and the highest that has been tried."""
 MUON_WARMUP_STEPS = 200
@@ -82,7 +83,8 @@ MAX_WEIGHT_DECAY = 0.1
 LONE_MOMENTUM, MOMENTUM_PEERS = 0.6, 16
 """MuLoCo's outer momentum for one node, and the most peers with which it has tuned one (arXiv:2505.23725)."""
 MAX_MOMENTUM = 0.85
-"""A higher outer momentum gains little while averages are quick, and costs several times that once they are late."""
+"""A higher outer momentum gains little while averages are quick, and costs several times that once they are late.
+It has no schedule, because one that rises and falls with the run did no better than a longer warm-up."""
 HARMLESS_DELAY = 0.25
 """Averages that are later than this share of a round lower the outer momentum, to a lone node's at a whole round."""
 SHORT_ROUND, SHORT_ROUND_MOMENTUM = 3, 0.8

@@ -1,4 +1,7 @@
-"""Predicts what the nodes of a planned run write to their disks, and spaces the checkpoints to spare them."""
+"""Predicts what the nodes of a planned run write to their disks, and spaces the checkpoints to spare them.
+
+A node does not skip checkpoints by itself. All peers then hold the same ones, so a newcomer can download from several.
+"""
 
 from __future__ import annotations
 

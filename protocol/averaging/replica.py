@@ -361,6 +361,7 @@ class Replica:
                 if rule.departs:
                     start = rule.start(start, new, np.empty_like(start))
             old = new.copy() if moves_local and not is_mine else new
+            # A chunk without contributors keeps its momentum. Decaying it would be a step that nobody contributed.
             if averaged.weight:
                 self._unpacked(self.averages, fragment, index, rank, averaged.payload, scratch)
                 lengthen(index, scratch)

@@ -361,6 +361,8 @@ def _clip_around_centre(gram: Doubles | Products, sizes: Sizes, centre_shares: D
 
     centre = centre_shares * start.kept
     kept = factors(centre)
+    # There is no tolerance that ends this early. Near the edge of a rule, the small difference would let an attacker
+    # make an honest reducer look false.
     for _ in range(ITERATIONS):
         previous = centre
         centre = centre * (centre_shares @ (1 - kept)) + centre_shares * kept

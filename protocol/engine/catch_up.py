@@ -332,7 +332,7 @@ class CatchUp:
         This leaves a fork, or fast-forwards over commits that peers no longer keep. Nothing is discarded until the new
         state is complete and every commit on the way has been validated. Uncommitted progress is carried over if the
         new chain has all commits that it depends on, and has averaged none of it. Otherwise it is dropped and reported
-        as lost.
+        as lost. On a fork, its samples may be leased to other peers.
         """
         base = await self._transport.offload(self._last_with_effect)
         self._bodies_ahead = await self._transport.offload(

@@ -30,7 +30,11 @@ MAX_BATCH, MAX_BATCH_BYTES = 32, 32 << 20
 
 
 class Overruled(Exception):
-    """This peer's own chain has been anchored, so the plan's fork is no longer better."""
+    """This peer's own chain has been anchored, so the plan's fork is no longer better.
+
+    A peer joins no round while it downloads, so a stranger could otherwise hold all nodes up for hours with a
+    fabricated fork that it sends slowly.
+    """
 
 
 class PlanDownload:

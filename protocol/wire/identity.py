@@ -262,6 +262,7 @@ def open_identity(path: Path) -> tuple[Ed25519Signer, str | None]:
                 (store / name).unlink(missing_ok=True)
     except OSError as error:
         raise _storage_error(f"cannot remove the progress of the earlier identity from {folder}", error) from None
+    # This only warns, because deleting the key is the documented way to separate a copied folder from its original.
     signer, earlier = load_or_create_identity(path), ""
     with contextlib.suppress(OSError), open(folder / EVENT_FILE, "rb") as events:
         events.seek(max(events.seek(0, os.SEEK_END) - (1 << 16), 0))

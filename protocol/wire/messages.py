@@ -74,7 +74,11 @@ class Trained(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_field
 
 
 class Member(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """One member of a roster, with the values that it reported when it joined the round."""
+    """One member of a roster, with the values that it reported when it joined the round.
+
+    The member does not sign its entry, because a coordinator could collect real signatures and never tell those
+    members. Instead, a commit needs a quorum of votes, and only contributors set the medians.
+    """
 
     peer: Peer
     nonce: Annotated[bytes, msgspec.Meta(min_length=16, max_length=16 + MAX_BADGE)]

@@ -94,7 +94,10 @@ def _unwrapped(row: dict[Any, Any], roles: Mapping[str, str]) -> dict[Any, Any]:
 
 
 def has_one_turn_each(values: Mapping[str, list[Any]]) -> bool:
-    """Return whether a table, given some values of each column, has a row for each turn of its conversations."""
+    """Return whether a table, given some values of each column, has a row for each turn of its conversations.
+
+    Such a table is refused, because its conversations may span the pieces of a file.
+    """
     keys = ("role", "from", "speaker", "sender", "author")
     return any({"user", "assistant"} <= set(map(_role, values.get(key, ()))) for key in keys)
 

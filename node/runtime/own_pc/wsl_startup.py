@@ -2,6 +2,7 @@
 
 Windows stops a distribution soon after the last ``wsl.exe`` has ended, whatever services run in it. So the entry starts
 a hidden ``wsl.exe`` that never ends. Unlike a scheduled task, it needs no administrator and has no limit of 72 hours.
+Unlike ``instanceIdleTimeout`` in ``.wslconfig``, it works with every version of WSL and needs no restart.
 atoll only prints the commands, and changes nothing in Windows itself.
 """
 

@@ -1,7 +1,8 @@
 """Compiles a model while it trains eagerly, and adopts the code if it is right and faster.
 
 Another process fills torch's cache (see :mod:`.compiler_process`). The trainer then loads, compares and times the code
-in short parts between its steps. It never generates code itself.
+in short parts between its steps. It never generates code itself. Compiling before the first step would keep the node
+out of rounds for minutes at every start.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Puts a table with its data in the place of each chart of a PowerPoint slide.
 
 A chart stores only the points that have a value, each with its position, and stores a date as a number of days.
+python-pptx would place the values, but it applies no number formats.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Replaces the mail addresses and links in a message. A link may open an account or a private document."""
+"""Replaces the mail addresses and links in a message. A link may open an account or a private document.
+
+Every link is replaced, because a token in a path cannot be told from the name of a page.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """Averages without contributors: when they abort a round, and which reducers are blamed for them.
 
 A reducer sends an empty average if too few contributions have reached it in time. A dishonest one can do so on purpose.
+Members simply do not sign an empty round. Committing it without an outer step would need another rule of validity.
 See docs/spec/protocol.md, Enough contributors.
 """
 

@@ -299,7 +299,8 @@ class Voter:
         if self._checker is not None:
             return await self._check_averages(proposal, self._checker)
         # Without round.robust, a member only compares the body with what the reducers have sent it. More of that can
-        # arrive while it fetches the missing chunks.
+        # arrive while it fetches the missing chunks. The averages are then unsigned, so a leader whose allies are one
+        # vote short of a majority can falsify a partition.
         await self._wait_while_conflicting(proposal)
         await self._gatherer.gather(body, proposal.votes)
         await self._wait_while_conflicting(proposal)

@@ -3,7 +3,7 @@
 A peer behind NAT or a firewall cannot tell by itself, because its outgoing connections all work. If it announced itself
 anyway, it would fill DHT tables, store records that nobody can fetch, and be chosen as a reducer that nobody can dial.
 So, as in libp2p's AutoNAT and in Petals, a peer asks connected peers to dial it. They only ever dial the IP address
-that the request came from.
+that the request came from. The daemon's own AutoNAT is of no use, because it does not expose its result.
 """
 
 from __future__ import annotations
