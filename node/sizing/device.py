@@ -264,9 +264,9 @@ def _block_bytes(shape: ModelShape, settings: Settings) -> int:
     if shape.is_builtin:  # The values are a view that keeps the queries and keys from before their rotation.
         attention += attention // 2
     # Each norm keeps its input in float32. Unless it is frozen or the built-in model's, it keeps its output too.
-    # The built-in QK-norm adds nothing, because its input is the one that the values keep.
-    normalised = 2 * width if shape.is_builtin else 2 * width + shape.extra_norms
-    norms = normalised * (4 if shape.frozen or shape.is_builtin else 8)
+    kept_by_norm = 1 if shape.frozen or shape.is_builtin else 2
+    extra_element = element if shape.is_builtin else 4  # The built-in QK-norm does not widen its input.
+    norms = kept_by_norm * (4 * 2 * width + extra_element * shape.extra_norms)
     # Scores are kept before the softmax and after it. Autocast computes it, and GELU's formula, in float32.
     scores = 8 * shape.stored_heads * shape.context
     inner = 12 + 3 * element if shape.has_unfused_gelu else 4 * element
