@@ -22,6 +22,8 @@ It does not mean that:
 - The averages are honest, or that anybody has trained. A majority of a round can sign anything.
 - This is the run that you want, or its only or newest history. Compare the run id and the digest with those on
   the model card of an export.
+- No ticket had expired, been revoked or been used too often. Nodes check that only when they meet.
+- A change or a pause has kept all rounds before it. Those that it has abandoned are not checked.
 - The run keeps all other rules, such as those on tokens, leases, skipped outer steps, the range of a payload, and how
   far a server may tune each setting. `atoll verify` checks these, and the organiser's signature on the history.
 
@@ -741,6 +743,9 @@ def read_chain(phase: Phase, end: Head | None) -> list[Commit]:
     chain = []
     wanted = end.id
     for height in range(end.height, 0, -1):
+        body_only = phase.folder / f"history/lineage/{file_stem(height, wanted)}.body"
+        lacks_votes = not commits[wanted].votes if wanted in commits else body_only.exists()
+        require(not lacks_votes, not_covered("a round without stored votes, which a server's downtime can leave"))
         is_stored = wanted in commits and commits[wanted].body.height == height
         require(is_stored, f"the round {wanted.hex()[:16]} is missing or has been changed; see `atoll verify`")
         chain.append(commits[wanted])

@@ -40,15 +40,13 @@ def learn_tokenizer(texts: Sequence[str], size: int, folder: Path) -> None:
     vocabulary = {token: number for number, token in enumerate((*_FIXED, *pieces))}
     backend = Tokenizer(models.BPE(vocabulary, _merges(pieces), unk_token=UNKNOWN, byte_fallback=True))
     backend.add_special_tokens([UNKNOWN, END_OF_TEXT])
-    # As in Llama 2, a space precedes each text. llama.cpp adds it anyway in a model with QK-norm.
-    backend.normalizer = normalizers.Sequence([normalizers.Prepend(_SPACE), normalizers.Replace(" ", _SPACE)])
+    backend.normalizer = normalizers.Replace(" ", _SPACE)
     # No token has a space after another character, so this only saves time. llama.cpp does not split at all.
     backend.pre_tokenizer = pre_tokenizers.Split(Regex(f"{_SPACE}*[^{_SPACE}]+"), "isolated")
-    to_text = [decoders.Replace(_SPACE, " "), decoders.ByteFallback(), decoders.Fuse()]
-    backend.decoder = decoders.Sequence([*to_text, decoders.Strip(" ", left=1)])
+    backend.decoder = decoders.Sequence([decoders.Replace(_SPACE, " "), decoders.ByteFallback(), decoders.Fuse()])
     backend.save(str(folder / "tokenizer.json"))
     settings: dict[str, Any] = {"tokenizer_class": "PreTrainedTokenizerFast", "clean_up_tokenization_spaces": False}
-    settings |= {"eos_token": END_OF_TEXT, "unk_token": UNKNOWN, "add_bos_token": False}
+    settings |= {"eos_token": END_OF_TEXT, "unk_token": UNKNOWN, "add_bos_token": False, "add_prefix_space": False}
     # The tokens of Hub data are estimated from its size, and a wrong estimate would fill sequences with padding.
     settings["bytes_per_token"] = round(bytes_per_token(folder, texts[:: len(texts) // MEASURED_TEXTS + 1]), 2)
     (folder / "tokenizer_config.json").write_text(json.dumps(settings, indent=2) + "\n", "utf-8")

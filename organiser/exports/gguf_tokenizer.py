@@ -36,14 +36,12 @@ _BYTES = frozenset(f"<0x{byte:02X}>" for byte in range(256))
 def suits_qwen3(tokenizer: Tokenizer) -> bool:
     """Return whether llama.cpp runs a Qwen3 with this tokenizer as well as it runs a Llama.
 
-    For a Qwen3 it reads a byte fallback only from a SentencePiece model, and then always puts a space before a text
-    and after each special token. Bytes and Gemma's tokenizer would get other tokens than in their training.
+    For a Qwen3 with a byte fallback, it always puts a space before a text and after each special token. Bytes and
+    learned tokenizers would then get other tokens than in their training.
     """
     if not isinstance(tokenizer, PretrainedTokenizer) or not tokenizer.backend.is_fast:
         return False
-    if not getattr(tokenizer.backend.backend_tokenizer.model, "byte_fallback", False):
-        return True
-    return _adds_space(tokenizer) and _adds_space(tokenizer, tokenizer.spelling(tokenizer.end_of_text))
+    return not getattr(tokenizer.backend.backend_tokenizer.model, "byte_fallback", False)
 
 
 def complete_tokenizer(folder: Path, *, has_new_template: bool) -> None:
@@ -68,7 +66,7 @@ def complete_tokenizer(folder: Path, *, has_new_template: bool) -> None:
         _write(folder / TOKENIZER_FILE, loaded)
         update_json(folder / TOKENIZER_CONFIG, tokenizer_class="PreTrainedTokenizerFast", **settings)
     if config["model_type"] == "qwen3" and not suits_qwen3(tokenizer):
-        warn(["do not use this export with llama.cpp or Ollama, which read its tokenizer correctly only for a Llama"])
+        warn(["llama.cpp and Ollama read the tokenizer of this export correctly only for a Llama, so do not use them"])
     elif not (folder / SENTENCEPIECE_FILE).exists():
         _complete_vocabulary(folder, tokenizer, loaded, config.get("vocab_size", 0))
 

@@ -58,6 +58,11 @@ def repeat_one_vote(path):
     path.write_bytes(msgpack.encode([body, [votes[0], votes[0]]]))
 
 
+def keep_only_the_body(path):
+    path.with_suffix(".body").write_bytes(msgpack.encode(msgpack.decode(path.read_bytes())[0]))
+    path.unlink()
+
+
 def rename_the_run(path):
     path.write_text(path.read_text().replace('name = "released"', 'name = "other"'))
 
@@ -83,6 +88,7 @@ TAMPERINGS = {
     "manifest": (BY_LINK, "manifest.toml", rename_the_run, "is not what the organiser has signed"),
     "commit": (BY_LINK, COMMIT, add_a_token, "is missing or has been changed"),
     "missing commit": (BY_LINK, COMMIT, Path.unlink, "is missing or has been changed"),
+    "missed votes": (BY_LINK, COMMIT, keep_only_the_body, "does not cover a round without stored votes"),
     "truncated commit": (BY_LINK, COMMIT, truncate, "is malformed"),
     "vote": (BY_LINK, COMMIT, flip_bit(-10), "has an invalid vote"),
     "repeated vote": (BY_LINK, COMMIT, repeat_one_vote, "has 1 of the 2 votes"),

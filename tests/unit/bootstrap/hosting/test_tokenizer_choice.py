@@ -94,7 +94,7 @@ def test_text_that_the_default_suits_badly_gets_its_own_tokenizer_which_is_serve
     assert "tokenizer: learned from the data" in output.out
     assert "learning a tokenizer" not in output.err
     model = read_model_table(Manifest.load("server/run.toml").model)
-    assert model.has_qk_norm
+    assert not model.has_qk_norm, "llama.cpp would put a space before each text"
 
     move_to("node")
     shutil.rmtree("organiser")

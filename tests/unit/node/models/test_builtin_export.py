@@ -51,10 +51,9 @@ def test_qk_norm_keeps_growing_queries_and_keys_from_changing_the_attention():
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("write", "architecture"),
-    [(tiny_models.write_tokenizer, "qwen3"), (write_learned_tokenizer, "qwen3"), (write_llama_tokenizer, None)],
+    [(tiny_models.write_tokenizer, "qwen3"), (write_learned_tokenizer, None), (write_llama_tokenizer, None)],
 )
 def test_a_new_run_gets_qk_norm_if_llama_cpp_accepts_its_tokenizer_for_that(write, architecture, tmp_path):
-    """The last tokenizer puts no space after a special token."""
     write(tmp_path / "tokenizer")
     table = {"tokenizer": str(tmp_path / "tokenizer")}
     assert with_tokenizer_settings(table).get("architecture") == architecture
@@ -66,7 +65,7 @@ def test_a_new_run_gets_qk_norm_if_llama_cpp_accepts_its_tokenizer_for_that(writ
 def test_bytes_get_qk_norm_only_on_request_and_their_export_then_says_what_cannot_run_it(tmp_path, capsys):
     assert "architecture" not in with_tokenizer_settings({"preset": "150m"})
     exported(preset(architecture="qwen3"), tmp_path / "out")
-    assert "do not use this export with llama.cpp" in capsys.readouterr().err
+    assert "correctly only for a Llama" in capsys.readouterr().err
 
 
 @pytest.mark.slow

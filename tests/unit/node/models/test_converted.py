@@ -191,7 +191,7 @@ def test_a_text_has_the_tokens_of_its_training_in_llama_cpp(family, llama_cpp, t
     "table", [{"architecture": "qwen3"}, {"architecture": "qwen3", "tied": True, "kv_heads": 1}, {}]
 )
 def test_llama_cpp_gives_the_probabilities_of_the_built_in_model(table, llama_cpp, tmp_path):
-    config = preset(layers=2, tokenizer=write_learned_tokenizer(tmp_path / "tokenizer"), **table)
+    config = preset(layers=2, tokenizer="distilbert/distilgpt2", **table)
     weights = scrambled(config)
     export_model(checkpoint(config, weights), tmp_path / "out")
     prompt = load_tokenizer(tmp_path / "out").encode(PUNCTUATED)

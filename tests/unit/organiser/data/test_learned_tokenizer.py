@@ -101,7 +101,7 @@ def test_a_sample_follows_the_bytes_or_the_weights_and_leaves_out_validation_and
 def test_the_tokens_of_hub_data_are_estimated_with_what_a_learned_token_holds(hub, tmp_path):  # noqa: F811
     lines = korean(2000)
     hub.files = {"train.txt": "\n".join(lines).encode()}
-    learned(sampler(f"hf://{mock_hub.NAME}").draw(1 << 20), tmp_path)
+    learned([f"{line}\n" for line in lines], tmp_path)
     tokenizer = load_tokenizer(tmp_path)
     survey = survey_hub(DataConfig.from_table(sharded_table(f"hf://{mock_hub.NAME}")), tokenizer)
     estimated = sum(shard.tokens for shard in survey.index.shards)
