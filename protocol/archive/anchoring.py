@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from itertools import takewhile
 
 from atoll.protocol.base import waits
 from atoll.protocol.base.errors import AtollError
@@ -13,7 +14,7 @@ from atoll.protocol.membership.directory import CANDIDATE_STATES
 from atoll.protocol.sync.anchor_gossip import BringDelegated
 from atoll.protocol.wire.anchor import Anchor, next_number
 from atoll.protocol.wire.delegation import Grant, check_grant, sign_delegated
-from atoll.protocol.wire.messages import GENESIS, Head, better
+from atoll.protocol.wire.messages import GENESIS, Head, better, encode
 from atoll.protocol.wire.transport import PeerId
 
 from .reader import Key, Reader
@@ -85,6 +86,7 @@ class Anchoring:
         if given is None:
             return ""
         check_grant(given, peer.signer, peer.manifest.first.run_id, peer.manifest.owner)
+        await self._prove_descent()
         delegation, known = given.delegation, self._anchors.newest
         if now >= delegation.expires:
             return f"the server does not sign the history, because its delegation has expired; {RENEW}"
@@ -103,8 +105,28 @@ class Anchoring:
                     "the server does not sign the history, because a later delegation or signature of the organiser "
                     "is in force"
                 )
+            await self._prove_descent()
         left = min(WARN_BEFORE, (delegation.expires - delegation.issued) // 4)
         return f"the server's delegation expires soon; {RENEW}" if delegation.expires - now < left else ""
+
+    async def _prove_descent(self) -> None:
+        """Give the store the bodies since the newest anchor, from the history.
+
+        If rounds are short, a commit has left every peer's log by the time it is anchored. Nobody else could then
+        show that the head descends from it, and no further anchor would follow.
+        """
+        anchor, tracker = self._anchors.newest, self._peer.anchor_tracker
+        if anchor is not None and not tracker.holds(self._peer.head.id):
+            await tracker.take(await self._transport.offload(self._bodies_since, anchor.head))
+
+    def _bodies_since(self, head: Head) -> list[bytes]:
+        """Return the encoded bodies between ``head`` and the archive's own, or none if ``head`` is on another fork."""
+        if not self._is_ancestor(head):
+            return []
+        own = self._peer.head
+        chain = self._reader.walk(Key.of(own.height, own.id))
+        later = takewhile(lambda stored: stored.key.height > head.height, chain)
+        return [encode(stored.commit().body) for stored in later]
 
     def _is_ancestor(self, head: Head) -> bool:
         own = self._peer.head

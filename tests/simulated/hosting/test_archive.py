@@ -270,6 +270,21 @@ def test_a_delegated_anchor_beats_a_heavier_fork_and_stays_out_of_records():
     play(swarm, main)
 
 
+@pytest.mark.slow
+def test_an_anchor_that_is_older_than_the_log_does_not_stop_the_next_one():
+    swarm = swarm_of(budget={"rounds": 30})
+    archived = Archived(swarm, anchor_every=100.0)
+    archived.delegate(3600)
+
+    async def main():
+        await step(swarm, 30)
+        await asyncio.sleep(250.0)
+        assert archived.archive.peer.anchor_tracker.newest.head == archived.archive.head
+        assert not any("does not sign" in warning for warning in archived.warnings)
+
+    play(swarm, main)
+
+
 def test_anchoring_ends_with_the_delegation_and_resumes_with_a_new_one():
     swarm = swarm_of()
     archived = Archived(swarm, anchor_every=4.0)
