@@ -145,7 +145,7 @@ def step_tokens(manifest: Manifest) -> int:
     return InnerConfig.from_table(manifest.inner).batch * read_model_table(manifest.model).context
 
 
-def _round_tokens(manifest: Manifest, peers: int) -> int:
+def _round_tokens(manifest: Manifest, peers: int) -> float:
     return manifest.round_tokens or step_tokens(manifest) * peers * manifest.round.inner_steps
 
 
