@@ -234,7 +234,9 @@ def test_a_member_votes_for_a_replacement_while_its_check_of_the_replaced_averag
         return await fetch(self, *args)
 
     monkeypatch.setattr(checking.Checker, "_fetch", slow_unless_leading)
-    swarm = dishonest(5, {"p1": "withhold"}).play(1)
+    swarm = dishonest(5, {"p2": "withhold"}).play(1)
+    coordinators = {swarm.name_of(fields["coordinator"]) for _, _, fields in swarm.named("seal")}
+    assert "p2" not in coordinators, "only the leader checks here, so another member must withhold"
     assert swarm.named("reassign")
     assert swarm.named("void") == []
 
