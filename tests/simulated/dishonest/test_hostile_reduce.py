@@ -529,11 +529,14 @@ def test_uniformly_slow_links_get_at_most_half_of_the_members_dropped() -> None:
         loop = swarm.network.loop
         if event == "seal" and fields["deadline"] > 20.0 and not swarm.named("death"):  # one that averages
             swarm.events.append((loop.time(), "", "death", {}))
-            for index, other in enumerate(names):
+            # A hash chooses the coordinator. It takes over both partitions of the dead, and with one of the slower
+            # links it would miss the deadline, so it keeps the fastest.
+            coordinator = swarm.name_of(fields["coordinator"])
+            others = [other for other in names if other != coordinator]
+            for index, other in enumerate([coordinator, *others]):
                 slow = rate / (1.5 + 0.1 * index)
                 swarm.hosts[other].bandwidth(upload=slow, download=slow)
-            alive = [other for other in names if swarm.hosts[other].peer_id != fields["coordinator"]]
-            for after, other in zip((0.05, 1.9), alive, strict=False):
+            for after, other in zip((0.05, 1.9), others, strict=False):
                 loop.call_later(after, swarm.hosts[other].crash, True)
 
     swarm.hooks.append(hook)
@@ -549,7 +552,14 @@ def test_uniformly_slow_links_get_at_most_half_of_the_members_dropped() -> None:
     assert swarm.violations == []
     counts = [len(members_in(e.contributors, 10)) for commit in swarm.commits.values() for e in commit.body.chunks]
     assert len(counts) == 400
-    assert min(counts) >= 4, "at most half of the others were left out"
+    # The limit is on leaving members out for their pace. A reassigned partition starts on links that are full, where
+    # any number of members can miss the timeout for its first chunk.
+    parts = [part for _, _, fields in swarm.named("reassign") for part in fields["parts"]]
+    reassigned = {index for _, first, count in parts for index in range(first, first + count)}
+    kept = [count for index, count in enumerate(counts) if index not in reassigned]
+    assert len(kept) >= 200
+    assert any("in time to finish the partition" in fields["reason"] for _, _, fields in swarm.named("refused"))
+    assert min(kept) >= 6, "at most four of a reducer's nine others were left out"
 
 
 @pytest.mark.long
