@@ -126,6 +126,7 @@ def test_a_dishonest_quarter_moves_the_model_no_further_with_leeway(monkeypatch:
     with monkeypatch.context() as patch:
         without_leeway = replace(Ruleset.current(is_robust=True), has_leeway=False)
         patch.setattr(Ruleset, "current", lambda is_robust: without_leeway)
+        patch.setattr(Swarm, "_check_mean", lambda *_: None)  # Its reference knows only the current rules.
         before = furthest(USUAL)
     assert furthest(USUAL) == pytest.approx(before, rel=0.05)
     assert max(furthest(2 * USUAL), furthest(SLOW)) < before
