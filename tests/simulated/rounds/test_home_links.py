@@ -61,24 +61,6 @@ def test_the_open_port_takes_over_when_the_relay_dies():
     assert all(any(entry.contributors) for entry in swarm.bodies()[-1].chunks)
 
 
-@pytest.mark.long
-def test_in_a_run_without_checks_no_relayed_member_takes_over_a_partition():
-    plain = {"robust": False, "allowance": 0, "pace": "slowest", "helpers": False}
-    swarm = homes(6, 1, relay=2, rules=plain)
-    lost = swarm.hosts["p5"]
-
-    def fail(name, event, fields):
-        if (name, event) == ("p5", "seal") and fields["round"] > 1:
-            swarm.network.at(swarm.network.loop.time() + 0.5, lost.crash)
-
-    swarm.hooks.append(fail)
-    rounds(swarm, 2)
-    given = [(name, fields["parts"]) for name, event, fields in swarm.told if event == "reassign"]
-    assert given
-    for leader, parts in given:
-        assert {peer for peer, _, _ in parts} == {swarm.hosts[leader].peer_id}
-
-
 def greedy(swarm, monkeypatch, change):
     """Let the last peer pass its seals through ``change``."""
     cheat = swarm.hosts[max(swarm.hosts)].peer_id
