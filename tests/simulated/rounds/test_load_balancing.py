@@ -196,7 +196,10 @@ def test_an_understated_link_rate_only_extends_the_round_deadline() -> None:
 def test_partitions_adapt_when_a_link_slows_down(whose: str) -> None:
     """To a quarter, the fast one or a slow one, after three rounds: parts and statements are right again from the
     fourth round after that on."""
-    swarm = Links({"p0": FAST, "p1": SLOW, "p2": SLOW}, rounds=8)
+    # A probe shows only half of p0's link, so its round merely doubles. That has to be well beyond bandwidth.SLACK,
+    # whose fixed second would hide it in shorter rounds.
+    fast, slow = (FAST / 2, SLOW / 2) if whose == "p0" else (FAST, SLOW)
+    swarm = Links({"p0": fast, "p1": slow, "p2": slow}, rounds=8)
     link = swarm.hosts[whose].upload / 4
 
     def shrink(name: str, event: str, fields: dict[str, Any]) -> None:
@@ -210,9 +213,10 @@ def test_partitions_adapt_when_a_link_slows_down(whose: str) -> None:
         stated = {swarm.name_of(member.peer): member.upload for member in body.roster.members}
         if whose == "p0":
             # Three equal links, now.
-            assert list(stated.values()) == pytest.approx([SLOW] * 3, rel=0.15)
-            assert list(swarm.parts(body).values()) == pytest.approx([1 / 3] * 3, abs=0.1)
-            assert seconds < 1.25 * equal_parts(3, SLOW)
+            assert list(stated.values()) == pytest.approx([slow] * 3, rel=0.15)
+            # Who probes last states the most, and stating 15 % more than the others gives a part of 0.46.
+            assert list(swarm.parts(body).values()) == pytest.approx([1 / 3] * 3, abs=0.15)
+            assert seconds < 1.25 * equal_parts(3, slow)
         else:
             assert stated[whose] < 1.1 * link
             assert swarm.parts(body)[whose] == 0
