@@ -27,11 +27,11 @@ from ..swarm import Swarm, manifest
 pytestmark = pytest.mark.slow
 
 
-def capped(kind=Swarm, **changes):
+def capped(kind=Swarm, steps=None, **changes):
     """Return three peers of a tiny run, of which ``p0`` declares a cap that carries a contribution in a second."""
     run = manifest(**changes | {"round": {"pace": "majority", **changes.get("round", {})}})
     cap = Load.of(run.layout.wire(0), run.codec.format, []).contribution
-    swarm = kind(run, caps={"p0": Caps(float(cap))})
+    swarm = kind(run, steps=steps or {}, caps={"p0": Caps(float(cap))})
     for index in range(3):
         swarm.add(f"p{index}")
     return swarm
@@ -256,7 +256,8 @@ def test_no_work_piles_up_in_chunks_that_nobody_has_sent(monkeypatch, kind):
         {"codec": {"name": "lowrank", "window": 2, "kept": 0.8}},
         {"round": {"robust": True}, "outer": {"group_scaling": True}},
         {"round": {"average": "radial", "robust": True}},
-        {"round": {"by": "tokens", "every": 2400, "grace": 0.0}},
+        # 20 steps of two members, and the eighth of the slow member's that arrives.
+        {"round": {"by": "tokens", "every": 1700, "grace": 0.0}},
         {"round": {"overlap": 2, "merge": "eager"}},
         {"round": {"overlap": 2, "fragments": 2}},
         {"round": {"overlap": 12, "fragments": 2}},
@@ -281,9 +282,17 @@ def test_a_slow_member_does_not_wait_for_a_reducer_that_has_left_the_round():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("rules", [{"inner_steps": 21}, {"overlap": 2, "fragments": 2}], ids=str)
-def test_a_slow_member_that_encodes_on_its_device_gives_the_same_bits(rules):
-    hosts, mixed = (play(capped(kind, round=rules, budget={"rounds": 5}), 25) for kind in (Hosts, Mixed))
+@pytest.mark.parametrize(
+    ("rules", "step_time"),
+    [
+        ({"inner_steps": 4}, 0.5),  # A step outlasts the call of a round, so that nobody takes a fifth.
+        ({"overlap": 2, "fragments": 2}, 0.1),
+    ],
+    ids=str,
+)
+def test_a_slow_member_that_encodes_on_its_device_gives_the_same_bits(rules, step_time):
+    steps = dict.fromkeys(("p0", "p1", "p2"), step_time)
+    hosts, mixed = (play(capped(kind, steps, round=rules, budget={"rounds": 5}), 25) for kind in (Hosts, Mixed))
     assert mixed.life("p0").island.encoder is not None
     # Encoding elsewhere shifts a round by moments, so sooner or later a peer has taken one inner step more.
     pairs = zip(hosts.commits.values(), mixed.commits.values(), strict=False)
