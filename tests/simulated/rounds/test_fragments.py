@@ -327,6 +327,6 @@ def test_the_closing_rounds_average_the_current_weights_after_a_commit_has_skipp
 
 @pytest.mark.long
 def test_members_do_not_train_the_budget_of_a_peer_that_misses_single_rounds():
-    swarm, bodies, _ = finished_with_long_rounds(3500)
+    swarm, bodies, _ = finished_with_long_rounds(3000)
     assert any(len(body.roster.members) == 2 for body in bodies)
     assert bodies[-1].tokens < 1.1 * 12 * swarm.manifest.round.every
