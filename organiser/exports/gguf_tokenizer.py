@@ -59,6 +59,8 @@ def complete_tokenizer(folder: Path, *, has_new_template: bool) -> None:
         return
     loaded = json.loads(tokenizer.backend.backend_tokenizer.to_str())
     _name_special_tokens(folder, tokenizer)
+    if config["model_type"] == "qwen3" and not tokenizer.start:
+        update_json(folder / TOKENIZER_CONFIG, add_bos_token=False)  # For a Qwen3, Ollama reads no value as true.
     if loaded["model"].get("byte_fallback"):
         _state_first_space(folder, tokenizer)
     if has_new_template and (settings := _chat_settings(tokenizer, loaded)):

@@ -105,6 +105,7 @@ def test_a_rank_trains_its_shard_and_sends_the_weights_only_between_devices(prec
     with fake_world() as moved:
         learner = sharded_learner(optimizer)
         gains = spec_of(MODEL).unflatten(learner.host.numpy())["norm"]
+        learner.step(np.arange(4 * SIZE), 0, 0)  # In float16, a step is repeated until the loss scale fits.
         moved.clear()
         assert np.isfinite(learner.step(np.arange(4 * SIZE), 0, 1))
         parameters = len(learner.host)

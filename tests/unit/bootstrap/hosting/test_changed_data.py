@@ -183,7 +183,7 @@ def test_the_server_starts_without_its_data_and_takes_the_new_rows(host, tmp_pat
             assert "shares the new data" in capsys.readouterr().out
             assert run(["ticket", "list", url, "--key", "atoll/host/owner.key"]) == 0
             assert run(["node", url]) == 4
-            assert "ask the organiser for an invitation" in capsys.readouterr().err
+            assert "admits only nodes with an invitation" in capsys.readouterr().err
         finally:
             peer.terminate()
     repeated = host(*WORDS, state="atoll/host")

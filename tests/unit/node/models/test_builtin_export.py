@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 import torch
 import transformers
@@ -66,6 +68,13 @@ def test_bytes_get_qk_norm_only_on_request_and_their_export_then_says_what_canno
     assert "architecture" not in with_tokenizer_settings({"preset": "150m"})
     exported(preset(architecture="qwen3"), tmp_path / "out")
     assert "correctly only for a Llama" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_an_exported_qwen3_states_that_it_has_no_bos_because_ollama_would_add_one(tmp_path):
+    tiny_models.write_tokenizer(tmp_path / "tokenizer")
+    exported(preset(architecture="qwen3", tokenizer=str(tmp_path / "tokenizer")), tmp_path / "out")
+    assert json.loads((tmp_path / "out/tokenizer_config.json").read_text())["add_bos_token"] is False
 
 
 @pytest.mark.slow
