@@ -221,7 +221,12 @@ def decode_union(payload: bytes, count: int) -> Floats:
 
 def read_positions(stream: BytesIO, kept: int, length: int) -> NDArray[np.intp]:
     """Read `kept` positions below `length`, from a bitmap or an Elias-Fano code, whichever is shorter."""
-    code_size, low_size = min((kept * size + kept + ((length - 1) >> size), size) for size in range(1, 13))
+
+    def size_with(low_size: int) -> int:
+        return kept * low_size + kept + ((length - 1) >> low_size)
+
+    low_size = min(range(1, 13), key=size_with)
+    code_size = size_with(low_size)
     data = stream.read((min(code_size, length) + 7) // 8)
     bits = np.unpackbits(np.frombuffer(data, np.uint8), bitorder="little")
     if code_size >= length:

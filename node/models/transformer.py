@@ -30,7 +30,8 @@ class QKNorm(nn.Module):
     def __init__(self, config: ModelConfig, p: dict[str, nn.Parameter]) -> None:
         super().__init__()
         self.heads, self.kv_heads = config.heads, config.kv_heads
-        self.query_norm, self.key_norm = RMSNorm(p["query_norm"]), RMSNorm(p["key_norm"])
+        self.query_norm = RMSNorm(p["query_norm"])
+        self.key_norm = RMSNorm(p["key_norm"])
 
     def forward(self, qk: Tensor) -> Tensor:
         q, k = qk.split([self.heads, self.kv_heads], dim=1)
@@ -48,7 +49,8 @@ class Attention(nn.Module):
         batch, time, width = x.shape
         qkv = F.linear(x, self.qkv).view(batch, time, self.heads + 2 * self.kv_heads, -1).transpose(1, 2)
         qk, v = qkv.split([self.heads + self.kv_heads, self.kv_heads], dim=1)
-        q, k = rotate(self.qk_norm(qk), turn).split([self.heads, self.kv_heads], dim=1)
+        qk = rotate(self.qk_norm(qk), turn)
+        q, k = qk.split([self.heads, self.kv_heads], dim=1)
         grouped = self.heads != self.kv_heads
         # CUDA's memory-efficient kernel for masks does not know groups.
         if grouped and (visible is not None or groups_cost_memory(x.device)):
