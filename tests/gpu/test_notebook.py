@@ -87,7 +87,8 @@ def test_an_old_card_or_driver_gets_the_build_for_cuda_12(execute, tmp_path, mon
 
 def test_the_providers_sitecustomize_stays_out_of_atolls_environment(execute, tmp_path, monkeypatch):
     """Kaggle's lies in the standard library, so only a folder that comes before that can hide it."""
-    only_venv = f'#!/bin/sh\nif [ "$2" = venv ]; then exec "{sys.executable}" "$@"; fi'
+    real_python = sys.executable
+    only_venv = f'#!/bin/sh\nif [ "$2" = venv ]; then exec "{real_python}" "$@"; fi'
     (tmp_path / "python").write_text(only_venv)
     (tmp_path / "python").chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
@@ -101,6 +102,15 @@ def test_the_providers_sitecustomize_stays_out_of_atolls_environment(execute, tm
     (only_line,) = variables["results"]["Order"]["lines"]
     own, standard_library = map(int, only_line.split())
     assert own < standard_library
+
+    # pip builds atoll in a process that starts in its own way.
+    (tmp_path / "package").mkdir()
+    backend = '[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]'
+    (tmp_path / "package/pyproject.toml").write_text(backend)
+    (tmp_path / "package/backend.py").write_text("raise SystemExit('the build has started')")
+    pip = [real_python, "-m", "pip", "--python", variables["python"]]
+    variables["run"]("Build", *pip, "install", "--no-index", tmp_path / "package")
+    assert "the build has started" in "".join(variables["results"]["Build"]["lines"])
 
 
 def test_without_the_source_it_says_how_to_provide_it(execute):
