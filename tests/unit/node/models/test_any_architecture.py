@@ -62,8 +62,14 @@ def test_every_architecture_trains_or_is_refused_by_name(family, llama, tmp_path
             assert family in str(error)  # noqa: PT017
             return
         pytest.skip(f"it cannot be built small: {str(error)[:80]}")
+    tokenizer = llama
+    if family == "gemma4":  # It puts the padding token in place of images. Its own tokenizer has one.
+        with pytest.raises(ConfigError, match="a tokenizer with a pad_token"):
+            pinned(folder, tokenizer=str(llama))
+        tokenizer = tmp_path / "padded"
+        transformers.AutoTokenizer.from_pretrained(llama, pad_token="<pad>").save_pretrained(tokenizer)
     for lora in ({}, {"lora_rank": 2}):
-        table = {"source": "hf", "name": str(folder), "tokenizer": str(llama), "context": 8} | lora
+        table = {"source": "hf", "name": str(folder), "tokenizer": str(tokenizer), "context": 8} | lora
         try:
             config = read_model_table(pin_model(new_model_settings(table) | table))
         except ConfigError as error:
