@@ -62,6 +62,11 @@ REPORT_EVERY = 2.0
 LISTED = 20
 """The number of problems that the text report lists."""
 PHASES = {"files": "checking files", "signatures": "checking signatures", "replay": "replaying rounds"}
+NOT_SIGNED_YET = (
+    "the organiser or the server has not signed it yet, which is no error; "
+    "while a run trains, `atoll host` does so by itself, by default within 10 minutes"
+)
+"""A server anchors a commit within two of its intervals, and begins anew in each phase."""
 
 
 @dataclass
@@ -472,14 +477,22 @@ def render(verified: Verified | VerifiedStages, *, replay: bool) -> str:
     if not isinstance(manifest, StageManifest):
         lines.append(_auditing(verified))
     lines += ["", *map(printable, describe_suspects([*verified.liars, *verified.findings]))]
-    for problem in report.problems[:LISTED]:
-        lines.append(f"round with id {problem.commit}, {problem.part}: {printable(problem.message)}")
+    lines += map(_describe_problem, report.problems[:LISTED])
     return "\n".join([*lines, _verdict(report)])
+
+
+def _describe_problem(problem: Problem) -> str:
+    fault = f"{problem.part}: {printable(problem.message)}"
+    if not problem.height:  # It concerns no round, as with the initial weights or an audit's record.
+        return fault
+    if problem.outer_step is None:
+        return f"round with id {problem.commit}, {fault}"
+    return f"round at outer step {problem.outer_step} (id {problem.commit}), {fault}"
 
 
 def _newest_rows(report: Report) -> dict[str, str]:
     """Return the rows about the anchor and about a later head."""
-    rows = {"history": "not signed by the organiser or the server"}
+    rows = {"history": NOT_SIGNED_YET}
     if report.anchor is not None:
         head, is_held = report.anchor.anchor.head, report.anchor.is_held
         verdict = {

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from itertools import pairwise
 from typing import Any, Literal, NamedTuple, Protocol
 
@@ -47,6 +47,8 @@ class Problem:
     """The first 16 hex digits of the commit's id."""
     part: Part
     message: str
+    outer_step: int | None = None
+    """The outer step after the commit, if the commit, its child or an anchor shows it."""
 
     @classmethod
     def at(cls, key: Key, part: Part, message: str) -> Problem:
@@ -215,6 +217,8 @@ class Verifier:
         """The valid commits, newest first."""
         self._child: Body | None = None
         """The last commit that was checked, if it is valid."""
+        self._outer_steps: dict[Key, int] = {}
+        """The outer step after each valid commit, after its parent, and after the anchored commit."""
 
     async def run(self, *, replay: bool = True, end: Base | None = None, anchor: Anchor | None = None) -> Report:
         """Verify the history.
@@ -240,8 +244,12 @@ class Verifier:
             self._note(Problem.at(head, "transition", f"the next phase starts from {fault}"))
         if anchor is not None:
             self._check_anchor(anchor)
-        report.problems.sort(key=lambda problem: problem.height)
+        report.problems = sorted(map(self._with_outer_step, report.problems), key=lambda problem: problem.height)
         return report
+
+    def _with_outer_step(self, problem: Problem) -> Problem:
+        key = Key(problem.height, bytes.fromhex(problem.commit))
+        return replace(problem, outer_step=self._outer_steps.get(key))
 
     def _check_anchor(self, anchor: Anchor) -> None:
         wanted, ancestors = anchor.head, dict[int, bytes]()
@@ -252,6 +260,7 @@ class Verifier:
         is_held = ancestors[wanted.height] == wanted.id if wanted.height in ancestors else None
         self._report.anchor = CheckedAnchor(anchor, is_held)
         self._report.miss_up_to(wanted.height)
+        self._outer_steps.setdefault(Key.of(wanted.height, wanted.id), wanted.outer_step)
         if is_held is False:
             message = f"it is anchored, but this chain has the commit {ancestors[wanted.height].hex()[:16]} instead"
             self._note(Problem.at(Key.of(wanted.height, wanted.id), "anchor", message))
@@ -332,6 +341,8 @@ class Verifier:
                 report.first_steps[box] = before.head.outer_step
         report.influence.add(body, before.head.outer_step, manifest)
         self._links.append(_ValidCommit(stored.key, commit_id, body.parent, body.state))
+        self._outer_steps[stored.key] = body.outer_step
+        self._outer_steps[Key.before(body)] = before.head.outer_step
         self._child = body
         return body
 

@@ -12,6 +12,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from atoll.__main__ import run
+from atoll.protocol.archive.anchoring import EVERY
 from atoll.protocol.archive.folder import LocalHistory
 from atoll.protocol.base.disk import FolderDisk
 from atoll.protocol.rules.manifest import Manifest
@@ -122,3 +123,35 @@ def test_a_damaged_head_file_is_reported(folder, capsys):
 def test_other_paths_are_refused(folder, capsys, name):
     assert run(["verify", str(folder / name)]) == 6
     assert "give a run address, or the state folder" in capsys.readouterr().err
+
+
+def described_faults(capsys, folder):
+    assert run(["verify", str(folder)]) == 9
+    return [line for line in capsys.readouterr().out.splitlines() if line.startswith("round ")]
+
+
+@pytest.mark.parametrize("damaged_byte", [17, -1], ids=["commit", "averages"])
+def test_a_faulty_round_is_named_by_its_outer_step(folder, capsys, damaged_byte):
+    disk = FolderDisk(folder / "store")
+    third = CommitLog(disk, Manifest.load(folder / "manifest.toml").run_id, print).entries()[2].head
+    disk.close()
+    path = next(folder.glob(f"store/log/{3:012d}*"))
+    data = bytearray(path.read_bytes())
+    data[damaged_byte] ^= 1
+    path.write_bytes(data)
+    assert third.outer_step != third.height
+    assert {problem["outer_step"] for problem in verify(capsys, folder)[1]["problems"]} == {third.outer_step}
+    named = {line.partition(", ")[0] for line in described_faults(capsys, folder)}
+    assert named == {f"round at outer step {third.outer_step} (id {third.id.hex()[:16]})"}
+
+
+def test_an_unreadable_newest_round_is_named_by_its_id_alone(folder, capsys):
+    next(folder.glob(f"store/log/{4:012d}*")).write_bytes(b"x")
+    assert described_faults(capsys, folder)[0].startswith("round with id ")
+
+
+def test_a_history_that_the_server_has_not_signed_yet_is_no_error(folder, capsys):
+    assert run(["verify", str(folder)]) == 0
+    (line,) = [line for line in capsys.readouterr().out.splitlines() if line.startswith("history")]
+    assert "no error" in line
+    assert f"within {2 * EVERY / 60:g} minutes" in line
