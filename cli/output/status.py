@@ -59,7 +59,7 @@ from atoll.protocol.status.view.judgements import (
 from atoll.protocol.status.view.model import RunView
 from atoll.protocol.status.view.sentences import describe_audits, describe_date, describe_return
 from atoll.protocol.status.view.vote import Vote
-from atoll.protocol.wire.address import RunAddress
+from atoll.protocol.wire.address import RunAddress, peer_of
 from atoll.protocol.wire.peer_records import Record, is_helper
 
 BEGINS = "the run begins when enough have joined; a node takes up to a minute to start"
@@ -79,6 +79,8 @@ COLUMNS: Mapping[str, Literal["left", "right"]] = {
 NARROW = ("version", "tokens since start", "step time", "down", "up", "seen", "connection", "audits passed")
 """The columns that are dropped on a narrow terminal, in order."""
 BRIEF_COLUMNS = ("name", "peer", "state", "step time", "up", "down", "connection", "seen", "audits passed")
+SERVER_NAMES = ("archive", "bootstrap")
+"""The names that a server gives itself in its records."""
 LOCAL_EVENTS = (
     "looking", "unreached", "start", "state", "progress", "commit", "digest", "exit", "unreachable", "phase",
     "announcement", "link", "offline", "rest", "queued",
@@ -172,7 +174,21 @@ def _auditing(snapshot: Snapshot, now: float) -> list[Text]:
         return []
     is_silent = is_auditor_silent(view, now)
     style = "yellow" if is_silent or view.audits.activity.obstacle else "cyan"
-    return _styled([describe_audits(view.audits, view.names, now, is_silent=is_silent)], style)
+    names = {peer: _shown_name(snapshot, peer, name) for peer, name in view.names.items()}
+    return _styled([describe_audits(view.audits, names, now, is_silent=is_silent)], style)
+
+
+def _shown_name(snapshot: Snapshot, peer: str, name: str) -> str:
+    """Return a peer's name, with a user's words for the names that a server's processes give themselves.
+
+    No record says whether an observer belongs to a server, or was started by ``atoll observe``.
+    """
+    if name == "observer":
+        return "evaluator"
+    if name not in SERVER_NAMES:
+        return name
+    added = () if snapshot.phase is None else snapshot.phase.bootstrap
+    return "server" if peer in (*snapshot.address.peer_ids, *map(peer_of, added)) else name
 
 
 def _used_columns(snapshot: Snapshot, columns: Iterable[str]) -> tuple[str, ...]:
@@ -311,7 +327,7 @@ def _cells(snapshot: Snapshot, record: Record, now: float) -> dict[str, Renderab
     is_node = record.state in TRAINERS and not peer.is_observer
     is_resting = peer.state != record.state
     row: tuple[RenderableType, ...] = (
-        Text(record.name or "-"),
+        Text(_shown_name(snapshot, record.peer, record.name) or "-"),
         short(record.peer),
         "helping" if is_helper(record) and not snapshot.over else peer.state,
         str(max(record.head.outer_step, snapshot.start.outer_step))
@@ -365,7 +381,7 @@ def _describe_links(snapshot: Snapshot) -> list[str]:
     for record in snapshot.records:
         link = snapshot.row_of(record).link
         fields = {} if link is None else msgspec.structs.asdict(link)
-        name = record.name or short(record.peer)
+        name = _shown_name(snapshot, record.peer, record.name) or short(record.peer)
         lines += filter(None, [describe_link(fields | {"peer": record.peer, "pacer": pacer}, name)])
     return lines
 

@@ -39,6 +39,8 @@ _DERIVED = (
     "data.too_small",
     "codec.version",
 )
+_SCHEDULE = "inner.schedule_"
+"""How the keys begin that say where the learning-rate schedule continues. A preview shows the rates instead."""
 _OF_NEW_DATA = ("data.path", "data.source", "data.revision")
 _PRIVATE = {
     "data.path": "new data",
@@ -97,12 +99,14 @@ def describe_change(key: str, pair: Mapping[str, Any], longest: int = LONGEST_VA
     if isinstance(before, list) and isinstance(after, list):
         added, removed = [f"+{x}" for x in after if x not in before], [f"-{x}" for x in before if x not in after]
         return f"{key}: {printable(' '.join(added + removed), 8 * longest) or 'another order'}"
+    if key.startswith(_SCHEDULE):
+        before, after = (round(share, 4) if isinstance(share, float) else share for share in (before, after))
     return f"{key}: " + " -> ".join("none" if x in (None, "") else printable(str(x), longest) for x in (before, after))
 
 
 def describe_consequence(key: str, pair: Mapping[str, Any]) -> str | None:
     """Return a change whose key nobody has typed, such as ``round length: 10 -> 20``, or None for bookkeeping."""
-    if key in _DERIVED:
+    if key in _DERIVED or key.startswith(_SCHEDULE):
         return None
     return _field_in_words(key) + describe_change(key, pair).removeprefix(key)
 
@@ -189,7 +193,7 @@ def phase_row(phase: Phase) -> PhaseRow:
             parts.append("a server may tune the run" if pair["after"] else "the server may no longer tune the run")
         elif key == "tuning.until" and pair["after"]:
             parts.append(f"the deadline is now {format_time(pair['after'])}")
-        elif key not in skipped and not key.startswith(("inner.schedule_", "tuning.")):
+        elif key not in skipped and not key.startswith((_SCHEDULE, "tuning.")):
             parts += _in_words(key, **pair)
     return PhaseRow(
         number=phase.number,

@@ -21,7 +21,7 @@ from atoll.protocol.base.shutdown import on_signals, run_to_end
 from atoll.protocol.base.units import format_progress
 from atoll.protocol.membership.ticket_refusals import lapse_of, refusal_of
 from atoll.protocol.rules.phases import Phase
-from atoll.protocol.status.phase_rows import describe_consequence
+from atoll.protocol.status.phase_rows import describe_change, describe_consequence
 from atoll.protocol.watch.credits import CREDITS_FILE, Place, Tally
 from atoll.protocol.watch.links import LinkStatus
 from atoll.protocol.wire.messages import GENESIS
@@ -200,6 +200,27 @@ def test_a_node_that_waits_in_line_again_has_freed_its_model(tmp_path, monkeypat
     assert held_at_each_start == [0, 0]
 
 
-@pytest.mark.parametrize(("key", "text"), [("round.every", "round length: 1 -> 2"), ("round.max_lease", None)])
+@pytest.mark.parametrize(
+    ("key", "text"), [("round.every", "round length: 1 -> 2"), ("round.max_lease", None), ("inner.schedule_done", None)]
+)
 def test_a_preview_has_no_key_that_nobody_has_typed(key, text):
     assert describe_consequence(key, {"before": 1, "after": 2}) == text
+
+
+def test_a_share_of_the_schedule_is_rounded():
+    key = "inner.schedule_done"
+    assert describe_change(key, {"before": 1 / 3, "after": 0.5}) == f"{key}: 0.3333 -> 0.5"
+
+
+@pytest.mark.parametrize("is_verbose", [False, True])
+@pytest.mark.parametrize(
+    ("names", "shown"),
+    [(["observer", "archive"], ["evaluator", "server"]), (["archive", "bootstrap"], ["archive", "server"])],
+)
+def test_status_calls_only_the_runs_server_the_server(names, shown, is_verbose):
+    records = [
+        msgspec.structs.replace(record, name=name) for record, name in zip(snapshot().records, names, strict=True)
+    ]
+    text, fields = told(replace(snapshot(), records=tuple(records)), is_verbose=is_verbose)
+    assert [line.split()[0] for line in text.splitlines()[-2:]] == shown
+    assert [peer["name"] for peer in fields["peers"]] == names
