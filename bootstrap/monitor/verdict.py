@@ -12,7 +12,7 @@ import msgspec
 from atoll.protocol.status.results.commands import OWNER
 from atoll.protocol.status.results.drift import DRIFT, describe_drift
 from atoll.protocol.status.results.epochs import MAX_EPOCHS
-from atoll.protocol.status.results.trend import expected_gain, loss_at
+from atoll.protocol.status.results.trend import expected_gain, loss_at, smoothed_fifths
 from atoll.protocol.status.series import METRIC, Point
 from atoll.protocol.status.updates import Decay, PhaseRow, RunInfo
 
@@ -162,7 +162,9 @@ def _judge_validation(
         gain = loss_at(points, since) - last
     else:
         since = fifths[-2] if decay == "none" else fifths[1]
-        gain = expected_gain([loss_at(points, step) for step in fifths], decay)
+        # A late decay begins with the last fifth, so a mean around that step would take its fall for learning.
+        losses = smoothed_fifths(points) if decay == "gradual" else [loss_at(points, step) for step in fifths]
+        gain = expected_gain(losses, decay)
     if _is_worthwhile(gain, first, last, NOTICEABLE):
         step, loss = max(point for point in points if point[0] <= since)
         return Verdict("falling", f"{change} It was still falling, from {loss:.3g} at outer step {step:,}.")

@@ -24,6 +24,10 @@ DECAYED = 0.15
 """A rate below this share of its peak leaves little noise in the weights. The demo's ends at 0.1."""
 MAX_NOISE = 0.1
 """The largest share of the loss that a fifth of a gradual decay is taken to remove as noise."""
+FEWEST_IN_MEAN = 6
+"""The evaluations that a fifth of a curve needs to be smoothed."""
+MEAN_SAMPLES = 101
+"""The evenly spaced steps whose losses make such a mean. The evaluations themselves may have gaps."""
 EXTENSION_OVER_FOURTH = 3
 EXTENSION_OVER_LAST = 6
 """Under a linear decay, the rates of an extension by half add up to less than 25 % of the run's, and those of the run's
@@ -52,6 +56,24 @@ def loss_at(points: Sequence[Point], step: float) -> float:
     """Return the loss at an outer step, interpolated between the nearest points."""
     steps, losses = zip(*points, strict=True)
     return float(np.interp(step, steps, losses))
+
+
+def smoothed_fifths(points: Sequence[Point]) -> list[float]:
+    """Return the loss after each fifth of a curve. All but the last are means over the surrounding fifth.
+
+    :func:`expected_gain` multiplies their differences, so a single evaluation that is 1 % too high would hide a gain
+    of 6 %. A curve with few points is only interpolated, because a mean would follow its bends and not its noise.
+    """
+    steps, losses = zip(*points, strict=True)
+    fifth = (steps[-1] - steps[0]) / 5
+    found = []
+    for part in range(1, 5):
+        middle = steps[0] + part * fifth
+        nearby = sum(abs(step - middle) <= fifth / 2 for step in steps)
+        reach = fifth / 2 if nearby >= FEWEST_IN_MEAN else 0.0
+        around = np.linspace(middle - reach, middle + reach, MEAN_SAMPLES)
+        found.append(float(np.interp(around, steps, losses).mean()))
+    return [*found, losses[-1]]
 
 
 def expected_gain(losses: Sequence[float], decay: Decay) -> float:

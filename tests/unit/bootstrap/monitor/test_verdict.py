@@ -15,6 +15,14 @@ from tests.simulated.swarm import manifest
 
 ROUNDS, WORDS, BATCH = 20, 48, 192
 FALLING = [4.0, 3.0, 2.2, 1.6, 1.3, 1.2]
+RECORDED = {
+    0: 6.349, 10: 4.996, 15: 4.756, 17: 4.687, 18: 4.550, 19: 4.515, 21: 4.524, 22: 4.470, 24: 4.408, 25: 4.349,
+    26: 4.265, 27: 4.259, 28: 4.220, 29: 4.185, 30: 4.164, 31: 4.158, 32: 4.093, 33: 4.066, 34: 4.074, 35: 4.104,
+    37: 4.082, 38: 4.016, 39: 3.981, 40: 3.961, 42: 3.924, 43: 3.895, 44: 3.883, 45: 3.852, 46: 3.849, 48: 3.823,
+    49: 3.783, 50: 3.751, 51: 3.742, 52: 3.759, 53: 3.759, 55: 3.751, 56: 3.684, 57: 3.677, 59: 3.653, 60: 3.637,
+    61: 3.624, 62: 3.602, 63: 3.585, 64: 3.569, 66: 3.553, 67: 3.543, 68: 3.538,
+}  # fmt: skip
+"""The validation loss of a tiny hosted run by outer step. It has a bump where its last fifth begins."""
 
 
 def run_with(rounds=ROUNDS, **inner):
@@ -68,6 +76,11 @@ def test_only_a_run_that_an_extension_improves_is_told_to_extend(decay, steps, s
     verdict = judge(run_with(**inner), losses[: ROUNDS + 1])
     assert (verdict.trend, "extend" in str(verdict.command)) == (trend, trend == "falling")
     assert judge(run_with(30, **extended(inner)), losses).trend == trend
+
+
+def test_one_high_evaluation_does_not_hide_that_the_loss_still_falls():
+    losses = np.interp(range(max(RECORDED) + 1), list(RECORDED), list(RECORDED.values())).tolist()
+    assert judge(run_with(max(RECORDED), decay="linear", final_lr=0.0), losses).trend == "falling"
 
 
 def test_a_loss_near_zero_has_nothing_left_to_gain():
