@@ -18,6 +18,7 @@ from atoll.bootstrap.hosting.folder import HostFolder
 from atoll.bootstrap.hosting.options import HostOptions
 from atoll.bootstrap.hosting.server import serve
 from atoll.bootstrap.hosting.services.service_manager import service_warnings, windows_steps
+from atoll.bootstrap.hosting.startup.changed_data import point_to_shared_text
 from atoll.bootstrap.hosting.startup.launch import server_for, write_service
 from atoll.bootstrap.hosting.startup.new_run import PlanDoesNotFit
 from atoll.bootstrap.hosting.startup.next_run import with_earlier_options
@@ -90,12 +91,14 @@ def run_host(ctx: typer.Context) -> int:
     try:
         with prepared(folder, given, terminal) as ready:
             if given.call.service is not None:
+                point_to_shared_text(ready.host)
                 _write_service(ready, given.call.service, terminal)
                 return 0
     except PlanDoesNotFit:
         return ResourceError.exit_code
     if ready.host.is_new and "torch" in sys.modules:
         _start_again(given, terminal)  # Signing has loaded the model, and the server must not keep its memory.
+    point_to_shared_text(ready.host)  # The new process repeats all that comes before the restart.
     return _serve(ready, terminal)
 
 

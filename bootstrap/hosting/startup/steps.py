@@ -20,7 +20,7 @@ from ..folder import HostFolder, Settings
 from ..options import HostOptions, local_paths
 from ..summary import Summary
 from . import observer_setup, permissions, privacy
-from .changed_data import check_data, point_to_shared_text, warn_of_private_files
+from .changed_data import check_data, warn_of_private_files
 from .context import CommandLine, Host
 from .new_run import create_run
 from .next_run import sign_succession
@@ -57,7 +57,6 @@ def prepared(folder: HostFolder, given: HostOptions, command_line: CommandLine) 
         else:
             check_data(host)
             warn_of_private_files(host)
-        point_to_shared_text(host)
         summary = _set_up(host, public)
         if urls is not None:
             notifying.keep_urls(folder, urls)

@@ -8,8 +8,10 @@ import sys
 from pathlib import Path
 
 import pytest
+import typer
 
 from atoll.__main__ import run
+from atoll.cli.commands import host_steps
 from atoll.cli.output import status
 from atoll.node.reporting.command_warnings import HANDED_OVER
 from atoll.protocol.base.state_folder import StateFolder
@@ -101,6 +103,19 @@ def test_each_start_says_how_to_read_the_shared_mail(host, monkeypatch):
     assert run(shlex.split(line.split("`")[1])[1:]) == 0
     shared = {file.read_bytes() for file in (started.server.folder.files / "converted").iterdir()}
     assert {file.read_bytes() for file in Path("shared-text").iterdir()} == shared
+
+
+def test_a_server_that_restarts_after_signing_names_the_shared_text_once(host, monkeypatch):
+    def replace_process(_, words):
+        restarts.append(words)
+        raise typer.Exit(run(words[words.index("host") :]))
+
+    restarts = []
+    monkeypatch.setattr(host_steps.os, "execv", replace_process)
+    monkeypatch.setenv(HANDED_OVER, "[]")
+    corpus(Path("corpus"))
+    started = host(*WORDS)
+    assert (started.code, len(restarts), started.out.count("to check what volunteers get")) == (0, 1, 1)
 
 
 def test_the_advised_command_saves_what_the_runs_chat_template_reads(host):
