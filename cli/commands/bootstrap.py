@@ -101,8 +101,7 @@ def bootstrap(
         list[str] | None,
         monitoring_option(
             "--notify",
-            "Send alerts and a daily summary to this webhook or Apprise URL, such as ntfys://ntfy.sh/TOPIC. Also "
-            "@FILE or 'off'. Repeatable.",
+            "A webhook or Apprise URL for alerts and a daily summary, or @FILE or 'off'. Repeatable.",
             "URL",
         ),
     ] = None,
@@ -111,8 +110,7 @@ def bootstrap(
         int,
         network_option(
             "--trusted-proxies",
-            "The proxies that append to X-Forwarded-For, such as 2 for a CDN and nginx. Too high a number lets "
-            "visitors fake their address.",
+            "The proxies that append to X-Forwarded-For. Too high a number lets visitors fake their address.",
             "N",
             min=0,
             max=16,

@@ -86,7 +86,7 @@ def host(
         bool | None,
         option(
             "--auto-tune/--no-auto-tune",
-            "Tune group size, batch, round length, codec, overlap and budget as nodes come and go.",
+            "Adapt the settings and the budget to the nodes.",
             default="in pre-training, and with --days or --until",
         ),
     ] = None,

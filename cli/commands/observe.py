@@ -36,8 +36,7 @@ OnCheckpointOption = Annotated[
     str | None,
     option(
         "--on-checkpoint",
-        "Run this command, without a shell, on regular exports. The folder replaces {} or is appended. Numbers in a "
-        "JSON object that it prints become metrics.",
+        "Run this on regular exports, without a shell. The folder replaces {} or is appended.",
         "COMMAND",
         env=True,
         group="Evaluation",
@@ -71,7 +70,7 @@ PublishOption = Annotated[
     str | None,
     _publishing(
         "--publish",
-        "The Hugging Face repository for regular uploads and the final one, or 'off'.",
+        "The Hugging Face repository to upload to, or 'off'.",
         "USER/MODEL",
     ),
 ]
@@ -94,7 +93,7 @@ PromptsOption = Annotated[
     str | None,
     option(
         "--prompts",
-        "Prompts or conversations whose answers the page shows, or 'off'.",
+        "Prompts whose answers the page shows, or 'off'.",
         "FILE",
         env=True,
         group="Evaluation",

@@ -68,9 +68,9 @@ RehearseOption = Annotated[
     str | None,
     option(
         "--rehearse",
-        "The share of ordinary conversations that keep a chat model with --lora as it was, or 0.",
+        "With --lora, the share of ordinary chats, or 0.",
         "SHARE",
         group=MODEL,
-        default="10% for a chat model on up to 2,500 examples, and less on more",
+        default="10% for a chat model; less above 2,500 examples",
     ),
 ]
