@@ -174,17 +174,11 @@ def _auditing(snapshot: Snapshot, now: float) -> list[Text]:
         return []
     is_silent = is_auditor_silent(view, now)
     style = "yellow" if is_silent or view.audits.activity.obstacle else "cyan"
-    names = {peer: _shown_name(snapshot, peer, name) for peer, name in view.names.items()}
-    return _styled([describe_audits(view.audits, names, now, is_silent=is_silent)], style)
+    return _styled([describe_audits(view.audits, view.names, now, is_silent=is_silent)], style)
 
 
 def _shown_name(snapshot: Snapshot, peer: str, name: str) -> str:
-    """Return a peer's name, with a user's words for the names that a server's processes give themselves.
-
-    No record says whether an observer belongs to a server, or was started by ``atoll observe``.
-    """
-    if name == "observer":
-        return "evaluator"
+    """Return a peer's name, or "server" for a server of the run, which names itself after its role."""
     if name not in SERVER_NAMES:
         return name
     added = () if snapshot.phase is None else snapshot.phase.bootstrap

@@ -215,7 +215,7 @@ def test_a_share_of_the_schedule_is_rounded():
 @pytest.mark.parametrize("is_verbose", [False, True])
 @pytest.mark.parametrize(
     ("names", "shown"),
-    [(["observer", "archive"], ["evaluator", "server"]), (["archive", "bootstrap"], ["archive", "server"])],
+    [(["observer", "archive"], ["observer", "server"]), (["archive", "bootstrap"], ["archive", "server"])],
 )
 def test_status_calls_only_the_runs_server_the_server(names, shown, is_verbose):
     records = [
