@@ -306,7 +306,7 @@ def test_data_of_a_node(world: World, make: Callable[[Path], Path], words: list[
 @pytest.mark.long
 def test_data_shorter_than_a_sequence(world: World) -> None:
     short = world.folder / "short.txt"
-    short.write_text("too short for anything\n" * 4)
+    short.write_text("too short for anything\n")
     manifest = small_manifest(short)
     address, state = world.with_manifest("short", manifest)
     world.refused(DATA, ["bytes", "sequence of 33"], *world.node(address, state=state, data=short))
