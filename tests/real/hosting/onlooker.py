@@ -5,7 +5,10 @@ import re
 import shlex
 import time
 
-FETCH = "import sys, urllib.request as r; print(r.build_opener(r.ProxyHandler({})).open(sys.argv[1]).read().decode())"
+FETCH = """import sys, urllib.request as r
+request = r.Request(sys.argv[1], headers={"Authorization": f"Bearer {token}" for token in sys.argv[2:]})
+print(r.build_opener(r.ProxyHandler({})).open(request).read().decode())"""
+"""A program that prints the body of a URL. A second argument is the token of a private page."""
 
 
 def printed(process, beginning, *, is_warning=False):

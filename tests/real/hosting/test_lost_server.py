@@ -12,6 +12,7 @@ from functools import partial
 import pytest
 from bench.support.network import Unavailable, enter
 
+from atoll.protocol.wire.private_link import split_link, view_token
 from tests.support.hosting import corpus, small_run
 
 from ..harness import LEAVE, START, Process, place, silence
@@ -26,7 +27,7 @@ pytestmark = [
 ]
 
 TEXTS = {"description": "A model for sailors", "contact": "me@example.org", "install": "https://example.org/atoll.zip"}
-FALSE_ALARMS = "hostile", "rewind", "cannot serve", "could not be used", "address was", "stays in the", "Traceback"
+FALSE_ALARMS = "(hostile)", "rewind", "cannot serve", "could not be used", "address was", "stays in the", "Traceback"
 
 
 def test_the_first_invitation_outlives_the_first_server(tmp_path, monkeypatch):
@@ -62,10 +63,13 @@ def scenario(tmp_path, internet, here, chdir):
 
     def page(server, condition):
         def shown():
-            run = json.loads(outside(sys.executable, "-c", FETCH, f"{url}api/run").stdout or "{}")
+            run = json.loads(outside(sys.executable, "-c", FETCH, f"{url.rstrip('/')}/api/run", *token).stdout or "{}")
             return run if run and condition(run) else time.sleep(0.5)
 
-        url = printed(server, "http://")[0]
+        url, secret = split_link(printed(server, "http://")[0])
+        token = (
+            [view_token(secret)] if secret else []
+        )  # A further server's page is private until it has the invitation.
         return server.wait("its page", shown)
 
     def lose(host, server):
