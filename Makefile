@@ -14,7 +14,7 @@ PYTHON ?=
 VENV ?= .venv
 NODES ?= 4
 ARGS ?=
-PARTS ?= other simulated real $(if $(filter test-long,$@),bench)
+PARTS ?= other simulated real $(if $(filter test-long,$@),bench alone)
 REPORTS ?= .reports
 LOCK ?= constraints.txt
 
@@ -75,7 +75,9 @@ endif
 
 # Real processes spend half of their time waiting for each other, so three such tests share two cores.
 BENCHMARKS := tests/real/test_bench.py::test_a_benchmark_runs
-PART_real := -n 3 --dist loadgroup tests/real --deselect $(BENCHMARKS)
+# A server audits at a low priority, so beside other tests it would not catch a cheat before the run ends.
+PART_alone := tests/real/hosting/test_audited_homes.py
+PART_real := -n 3 --dist loadgroup tests/real --deselect $(BENCHMARKS) --ignore $(PART_alone)
 PART_bench := -n 3 --dist loadgroup $(BENCHMARKS)
 # These tests use only a virtual clock, so they pass however little CPU time they get. The harness's tests start processes.
 PART_simulated := $(PER_CORE) --dist worksteal tests/simulated --ignore tests/simulated/harness
