@@ -88,6 +88,6 @@ def test_the_page_shows_wrong_answers_the_verdict_and_right_answers_after_the_ex
         assert "drift_from_base" in card
         laptop = here.environment() | {"ATOLL_CACHE": str(tmp_path / "laptop")}  # It has no index of the data.
         monkeypatch.setattr(here, "environment", lambda: laptop)
-        assert "an epoch has 1,472 tokens" in succeed([*extension[:5], "--epochs", "2", extension[-1], "--dry-run"])
+        assert "an epoch has 1,472 tokens" in succeed([*extension[:5], "--epochs", "2", "--dry-run"])
         host.signal(signal.SIGTERM)
         assert host.ended(LEAVE) == 0
