@@ -44,8 +44,8 @@ def slow_down(path: str, unit_seconds: float) -> None:
         note("stepped", learner.tokens_per_step)
         return loss
 
-    def rest(worker: Any) -> None:
-        has_samples = worker.midway or worker.leased >= worker.batch
+    def rest(worker: Worker) -> None:
+        has_samples = worker.is_in_step or worker.leased >= worker.batch
         note("held" if has_samples else "dry")
         real_rest(worker)
 
