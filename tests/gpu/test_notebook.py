@@ -133,7 +133,8 @@ def test_it_trains_the_readmes_model_and_mentions_an_existing_form():
 def test_it_runs_from_a_zip_archive_to_its_report_on_the_simulated_card(execute, tmp_path):
     from tests.support.tiny_chat import write_chat_model
 
-    write_chat_model(tmp_path / "model")
+    config = write_chat_model(tmp_path / "model") / "config.json"
+    config.write_text(json.dumps(json.loads(config.read_text()) | {"max_position_embeddings": 256}))  # The chats fit.
     archive = ["git", "archive", "--prefix=atoll-main/", "--output", tmp_path / "atoll-main.zip", "HEAD"]
     subprocess.run(archive, cwd=cuda.ROOT, check=True)
     report, _ = execute(SIMULATED=True, MODEL=str(tmp_path / "model"), EPOCHS=1)
