@@ -5,6 +5,7 @@ It uses local updates. With gradient averaging, each update would wait for the l
 
 from __future__ import annotations
 
+import multiprocessing
 import signal
 from typing import Any
 
@@ -82,6 +83,7 @@ def train(orders: Orders) -> None:
 
 
 def main() -> None:
+    multiprocessing.set_start_method("fork", force=True)  # hivemind's averager is a process that cannot be pickled.
     orders = read_orders()
     if orders.node == SERVER:
         serve(orders)
