@@ -5,6 +5,7 @@ import contextlib
 import hashlib
 import json
 import os
+import re
 import shutil
 import tempfile
 from pathlib import Path
@@ -27,6 +28,8 @@ from .harness import LOOPBACK
 from .network.transports import until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
+DIGEST = re.compile("[0-9a-f]{64}")
+"""The name of a file that the run pins. The others in ``run.files`` stay with the organiser."""
 
 
 @pytest.mark.long
@@ -35,12 +38,13 @@ def test_the_doctor_fails_like_a_node_that_cannot_get_the_files(tmp_path, monkey
     monkeypatch.setattr(doctor, "prepare_kernels", lambda state: None)
     monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "organiser"))
     file, data, model = tmp_path / "run.toml", corpus(tmp_path / "corpus"), write_model(tmp_path / "model", "llama")
-    options = "--data", data, "--model", str(model), "--lora", "2", "--context", "16"
+    options = "--data", data, "--model", str(model), "--lora", "2", "--context", "16", "--admit", "open"
     assert run(["manifest", "new", "-o", str(file), *options]) == 0
     assert run(["manifest", "sign", str(file), "--key", str(tmp_path / "owner.key")]) == 0
+    assert run(["data", "show", data, "--save", str(saved := tmp_path / "saved")]) == 0
     monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "volunteer"))
-    wrong = shutil.copytree(data, tmp_path / "wrong")
-    (wrong / "rows.jsonl").write_text(json.dumps({"text": "other words"}))
+    wrong = shutil.copytree(saved, tmp_path / "wrong")
+    next(wrong.iterdir()).write_text(json.dumps({"text": "other words"}))
 
     @contextlib.asynccontextmanager
     async def served(name, share_data):
@@ -61,14 +65,14 @@ def test_the_doctor_fails_like_a_node_that_cannot_get_the_files(tmp_path, monkey
 
     async def main():
         async with served("keeping", None) as address:
-            assert [await examine(address, copy) for copy in (None, data, wrong)] == [5, 0, 5]
+            assert [await examine(address, copy) for copy in (None, saved, wrong)] == [5, 0, 5]
             assert "volunteers cannot get" in capsys.readouterr().err
         async with served("sharing", ()) as address:
             assert (await examine(address), "volunteers cannot get" in capsys.readouterr().err) == (0, False)
             (second := HostFolder(tmp_path / "second")).path.mkdir()
             scratch = Path(tempfile.mkdtemp(dir=tmp_path))
             await copy_run(RunAddress.parse(address), second, scratch, None, lambda manifest: None, print)
-            assert set(os.listdir(second.files)) == set(os.listdir(tmp_path / "run.files")) - {"locations.jsonl"}
+            assert set(os.listdir(second.files)) == set(filter(DIGEST.fullmatch, os.listdir(tmp_path / "run.files")))
             weights = hashlib.sha256((model / "model.safetensors").read_bytes()).hexdigest()
             (tmp_path / "run.files" / weights).unlink()
             assert await examine(address) == 4

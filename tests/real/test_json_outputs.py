@@ -25,7 +25,7 @@ pytestmark = [
 ]
 REMOVED = tuple(f".{key} is gone" for key in RETIRED)
 """The recorded fields that are gone: those of a manifest's tables that only earlier protocols have."""
-CHECKED_APART = ("plain", "boxes", "steered", "cheated")
+CHECKED_APART = ("plain", "boxes", "stages", "steered", "cheated")
 
 
 def perform(name, folder):
@@ -67,6 +67,13 @@ def test_a_run_keeps_its_fields(name, tmp_path):
         return
     assert [event for node in nodes for event in node.all("lie")] == []
     assert_have_equal_digests(nodes)
+
+
+@pytest.mark.long
+def test_stages_keep_their_fields(tmp_path):
+    # Each stage has a chain of its own, so the two nodes share no commit.
+    for node in perform("stages", tmp_path):
+        assert (node.last("digest")["outer_step"], node.all("lie")) == (ROUNDS, [])
 
 
 @pytest.mark.long
