@@ -168,7 +168,7 @@ def cores() -> int:
 
     This is the size of its CPU affinity mask (all cores on macOS, which has none), capped at the CPU quota rounded up.
     """
-    there = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    there = os.process_cpu_count() or 1
     allowed = allowed_processors()
     return there if allowed >= there else max(math.ceil(allowed), 1)
 

@@ -31,6 +31,7 @@ def hide(set_attribute, delete_attribute):
         set_attribute(module, name, _without_linux_folders(getattr(module, name)))
     for name in MISSING_CALLS:
         delete_attribute(os, name)
+    set_attribute(os, "process_cpu_count", os.cpu_count)  # As os does where it has no sched_getaffinity.
     set_attribute(process_limits, "_memfd_create", None)
     set_attribute(process_limits, "_prctl", None)
     set_attribute(process_limits, "HAS_PRCTL", False)
