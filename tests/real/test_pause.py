@@ -142,7 +142,8 @@ def test_the_node_of_a_stage_is_paused_and_rejoins_its_lane(tmp_path):
 @pytest.mark.long
 def test_the_doctor_states_the_traffic_of_a_month(tmp_path):
     with place(tmp_path) as here:
-        manifest = small_manifest(text_folder(tmp_path / "text"), round={"by": "time", "every": 864.0})
+        rules = {"by": "time", "every": 864.0}
+        manifest = small_manifest(text_folder(tmp_path / "text"), round=rules, rounds=10_000)  # It lasts 100 days.
         found = command(here, "doctor", Swarm(here, manifest).address, "--device", "cpu", *lies_at(manifest))
     (told,) = [finding["message"] for finding in found["findings"] if finding["check"] == "traffic"]
     each, month, day = map(parse_size, re.findall(r"[\d.]+ \w?B", told))
