@@ -493,6 +493,10 @@ def _describe_problem(problem: Problem) -> str:
 def _newest_rows(report: Report) -> dict[str, str]:
     """Return the rows about the anchor and about a later head."""
     rows = {"history": NOT_SIGNED_YET}
+    if any(problem.part == "anchor" for problem in report.problems):
+        rows["history"] = "its stored signature is invalid"
+    elif isinstance(report, RunReport) and report.phases[-1].segment.end is not None:
+        rows["history"] = "signed by the change that has paused or stopped the run"
     if report.anchor is not None:
         head, is_held = report.anchor.anchor.head, report.anchor.is_held
         verdict = {

@@ -69,7 +69,9 @@ def test_a_rewind_into_an_earlier_phase_and_what_verify_credits(tmp_path):
         assert report.contributors.total() == report.tokens == base.tokens
         assert [(one["phase"], one["first_step"]) for one in fields["phases"]] == [(0, 0), (3, 2)]
         assert fields["run_id"] == run.manifest.run_id.hex()
-        assert "change 3     from outer step 2 to" in verify.render(verified, replay=True)
+        text = verify.render(verified, replay=True)
+        assert "change 3     from outer step 2 to" in text
+        assert "history      signed by the change that has paused" in text
     abandoned = tmp_path / run.log.phases[1].manifest.subfolder
     assert Reader([ReadOnlyDisk(abandoned / "history")], b"").below(10**6).height >= 4
     assert [path.suffix for path in tmp_path.glob("history/lineage/*")] == [".pack"]

@@ -155,3 +155,9 @@ def test_a_history_that_the_server_has_not_signed_yet_is_no_error(folder, capsys
     (line,) = [line for line in capsys.readouterr().out.splitlines() if line.startswith("history")]
     assert "no error" in line
     assert f"within {2 * EVERY / 60:g} minutes" in line
+
+
+def test_a_damaged_signature_is_not_called_no_error(folder, capsys):
+    (folder / "store/anchor").write_bytes(b"x")
+    assert run(["verify", str(folder)]) == 9
+    assert "history      its stored signature is invalid" in capsys.readouterr().out
