@@ -34,8 +34,10 @@ if "node" in sys.orig_argv:
     async def arrange(*_):
         return Arrangement({chosen}, "chosen for a test", RankConnection(1e9))
 
-    vars(machine).update(offered_devices=offered, arrange=arrange, survey_devices=list, cards_of=lambda *_: "ab")
-    machine.is_open = lambda _: True
+    stubs = dict(offered_devices=offered, arrange=arrange, survey_devices=list, cards_of=lambda *_: "ab")
+    stubs |= dict(may_choose_cards=lambda _: True)
+    assert stubs.keys() <= vars(machine).keys()
+    vars(machine).update(stubs)
 """
 
 
