@@ -86,7 +86,7 @@ def host(
         bool | None,
         option(
             "--auto-tune/--no-auto-tune",
-            "Adapt the settings and the budget to the nodes.",
+            "Adapt the settings and the budget as nodes come and go.",
             default="in pre-training, and with --days or --until",
         ),
     ] = None,

@@ -68,7 +68,7 @@ RehearseOption = Annotated[
     str | None,
     option(
         "--rehearse",
-        "With --lora, the share of ordinary chats, or 0.",
+        "With --lora, the share of ordinary chats added against forgetting, or 0.",
         "SHARE",
         group=MODEL,
         default="10% for a chat model; less above 2,500 examples",
