@@ -133,7 +133,7 @@ class Run:
 
         torch.manual_seed(0)
         table, inner = self.manifest.model, self.tables.inner
-        model = AutoModelForCausalLM.from_pretrained(table["name"], dtype=torch.float32)
+        model = AutoModelForCausalLM.from_pretrained(location_of(str(table["name"])), dtype=torch.float32)
         if rank := int(table.get("lora_rank", 0)):
             model = get_peft_model(model, LoraConfig(r=rank, lora_alpha=2 * rank, target_modules="all-linear"))
         trained = [parameter for parameter in model.train().parameters() if parameter.requires_grad]
