@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import re
 import resource
 import shutil
 import signal
@@ -101,13 +100,13 @@ class Server:
 
     def _get(self, route: str) -> Any:
         self._host.wait("its page", lambda: self._host.code is None)
-        page = re.findall(r"http://127\.0\.0\.1:\d+", self._host.err.read_text())[-1]
+        page = json.loads(self._host.out.read_text())["url"].rstrip("/")
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with opener.open(page + route, timeout=PATIENCE) as response:
             return json.load(response)
 
     def _is_page_up(self) -> bool:
-        with contextlib.suppress(OSError, IndexError):
+        with contextlib.suppress(OSError):
             return bool(self._get(PAGE[0]))
         return False
 
