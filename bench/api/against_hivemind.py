@@ -15,6 +15,7 @@ import contextlib
 import hashlib
 import inspect
 import json
+import multiprocessing
 import os
 import signal
 import subprocess
@@ -52,6 +53,7 @@ def with_atoll(address: str, model: nn.Module, optimizer: Any, step: Step, round
 def with_hivemind(address: str, model: nn.Module, optimizer: Any, step: Step, rounds: int, state: str) -> None:
     import hivemind
 
+    multiprocessing.set_start_method("fork", force=True)  # hivemind's averager is a process that cannot be pickled.
     dht = hivemind.DHT([address], host_maddrs=[LOOPBACK], start=True)  # added
     optimizer = hivemind.Optimizer(  # added
         dht=dht,
