@@ -41,7 +41,8 @@ def test_the_doctor_fails_like_a_node_that_cannot_get_the_files(tmp_path, monkey
     options = "--data", data, "--model", str(model), "--lora", "2", "--context", "16", "--admit", "open"
     assert run(["manifest", "new", "-o", str(file), *options]) == 0
     assert run(["manifest", "sign", str(file), "--key", str(tmp_path / "owner.key")]) == 0
-    assert run(["data", "show", data, "--save", str(saved := tmp_path / "saved")]) == 0
+    saved = tmp_path / "saved"
+    assert run(["data", "show", data, "--save", str(saved)]) == 0
     monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "volunteer"))
     wrong = shutil.copytree(saved, tmp_path / "wrong")
     next(wrong.iterdir()).write_text(json.dumps({"text": "other words"}))
