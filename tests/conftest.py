@@ -99,6 +99,15 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
         return (yield)
 
 
+@pytest.hookimpl(tryfirst=True)  # Fixtures may download too.
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Give tests that download without atoll its client, which accepts the timeouts that some mirrors need."""
+    if item.get_closest_marker("hub"):
+        from atoll.node.hub.session import adapt_session
+
+        adapt_session()
+
+
 @pytest.fixture(autouse=True)
 def luck(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Mix ``--luck`` into the seeds of all simulated networks."""
