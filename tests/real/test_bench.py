@@ -181,6 +181,7 @@ def test_every_documented_benchmark_has_a_tiny_form() -> None:
 @pytest.mark.parametrize("command", commands())
 def test_a_benchmark_runs(command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     name, (module, *words) = name_of(command), shlex.split(command)
+    words = [str(tmp_path / word) if word.endswith(".png") else word for word in words]  # Not into the repository.
     options, shrink = TINY[name]
     if name in SHAPED and (os.geteuid() or not shutil.which("tc")):
         pytest.skip("needs root and iproute2")
