@@ -64,7 +64,8 @@ LISTED = 20
 PHASES = {"files": "checking files", "signatures": "checking signatures", "replay": "replaying rounds"}
 NOT_SIGNED_YET = (
     "the organiser or the server has not signed it yet, which is no error; "
-    "while a run trains, `atoll host` does so by itself, by default within 10 minutes"
+    "a server that has made the run, or has `atoll anchor delegate`'s permission, "
+    "signs while it trains, by default within 10 minutes"
 )
 """A server anchors a commit within two of its intervals, and begins anew in each phase."""
 
@@ -494,9 +495,11 @@ def _newest_rows(report: Report) -> dict[str, str]:
     """Return the rows about the anchor and about a later head."""
     rows = {"history": NOT_SIGNED_YET}
     if any(problem.part == "anchor" for problem in report.problems):
-        rows["history"] = "its stored signature is invalid"
+        rows["history"] = "its stored signature is invalid or cannot be read"
     elif isinstance(report, RunReport) and report.phases[-1].segment.end is not None:
-        rows["history"] = "signed by the change that has paused or stopped the run"
+        is_confirmed = report.is_complete and not report.problems
+        agreement = "and this copy agrees" if is_confirmed else "but this copy does not confirm all of it"
+        rows["history"] = f"signed by the change that has paused or stopped the run, {agreement}"
     if report.anchor is not None:
         head, is_held = report.anchor.anchor.head, report.anchor.is_held
         verdict = {

@@ -71,11 +71,15 @@ def test_a_rewind_into_an_earlier_phase_and_what_verify_credits(tmp_path):
         assert fields["run_id"] == run.manifest.run_id.hex()
         text = verify.render(verified, replay=True)
         assert "change 3     from outer step 2 to" in text
-        assert "history      signed by the change that has paused" in text
+        assert "history      signed by the change that has paused or stopped the run, and this copy agrees" in text
     abandoned = tmp_path / run.log.phases[1].manifest.subfolder
     assert Reader([ReadOnlyDisk(abandoned / "history")], b"").below(10**6).height >= 4
     assert [path.suffix for path in tmp_path.glob("history/lineage/*")] == [".pack"]
     assert not (abandoned / "store").exists()
+
+    damaged = run.verified()
+    damaged.report.problems.append(verify.Problem.at(verify.START, "transition", "a test"))
+    assert "but this copy does not confirm all of it" in verify.render(damaged, replay=True)
 
     records = tmp_path / "phases" / "records"
     records.write_bytes(records.read_bytes().replace(b"rewind", b"resume"))
