@@ -5,7 +5,7 @@
 #   VENV     the folder of the environment (default: .venv)
 #   NODES    the number of nodes in `make swarm` (default: 4)
 #   ARGS     extra arguments for `atoll swarm`; with `make test`, pytest runs with these instead of the usual selection
-#   PARTS    the parts of `make test-slow` and `make test-long` (default: other simulated real, and for the latter bench)
+#   PARTS    the parts of `make test-slow` and `make test-long` (default: other simulated real, for the latter also bench alone)
 #   REPORTS  the folder for the tests' JUnit reports (default: .reports)
 #   LOCK     the versions to install (default: constraints.txt); a new environment with LOCK=/dev/null gets the newest ones
 # pip's own settings (PIP_INDEX_URL, PIP_FIND_LINKS, PIP_CERT, ...) apply.

@@ -70,7 +70,7 @@ def test_a_container_with_the_older_kind_of_groups_does_not_know_its_name(root: 
 
 @pytest.mark.parametrize(("allowed", "count"), [(0.5, 1), (1.5, 2), (4, 4), (9, 8), (math.inf, 8)])
 def test_as_many_threads_as_use_up_the_share(monkeypatch: pytest.MonkeyPatch, allowed: float, count: int) -> None:
-    monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(8)), raising=False)
+    monkeypatch.setattr("os.process_cpu_count", lambda: 8)
     monkeypatch.setattr(cores, "allowed_processors", lambda: allowed)
     assert cores.cores() == count
 

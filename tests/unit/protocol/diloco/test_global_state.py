@@ -197,7 +197,7 @@ def test_wrong_memory_is_refused() -> None:
 @pytest.mark.parametrize(("quota", "spare", "threaded"), [(1, 0, False), (2, 1, False), (2, 0, True)])
 def test_spread_respects_the_cpu_quota_of_a_container(monkeypatch, quota, spare, threaded):
     monkeypatch.setattr("os.cpu_count", lambda: 64)
-    monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(64)), raising=False)
+    monkeypatch.setattr("os.process_cpu_count", lambda: 64)
     monkeypatch.setattr("atoll.protocol.base.host_limits.allowed_processors", lambda: quota)
     threads = set(spread(lambda _: threading.get_ident(), range(16), PARALLEL_BYTES, spare=spare))
     assert len(threads) <= quota - spare
