@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from .organiser.create_run import create_run
     from .protocol.base.errors import AtollError
 
-__version__ = "0.12.0"
+__version__ = "0.13.0"
 __all__ = [
     "AtollError",
     "Change",
