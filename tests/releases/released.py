@@ -1,4 +1,4 @@
-"""The oldest and the newest release of atoll, whose real runs tests/real/test_upgrade.py continues."""
+"""The oldest and the two newest releases of atoll, whose real runs tests/real/test_upgrade.py continues."""
 
 from __future__ import annotations
 
@@ -6,8 +6,12 @@ import subprocess
 from pathlib import Path
 
 TREE = Path(__file__).resolve().parents[2]
-COMMITS = {"0.1.0": "3b4d20f", "0.11.0": "e520f06b"}
-FIXTURES = {"0.1.0": TREE / "tests/fixtures/v1", "0.11.0": TREE / "tests/fixtures/v12"}
+COMMITS = {"0.1.0": "3b4d20f", "0.11.0": "e520f06b", "0.12.0": "9b7bcef1e"}
+FIXTURES = {
+    "0.1.0": TREE / "tests/fixtures/v1",
+    "0.11.0": TREE / "tests/fixtures/v12",
+    "0.12.0": TREE / "tests/fixtures/v13",
+}
 INTERFACE = TREE / "tests/fixtures/interface"
 """The record of the commands, JSON fields and events that later versions must keep."""
 

@@ -22,7 +22,7 @@ VERIFIER = Ed25519Signer.from_seed(bytes(32))
 
 
 def key_of(file):
-    """Return the private key that a file of v12 held, such as ``host/owner.key``. Its seed is the hash of that path."""
+    """Return the private key that a file such as ``host/owner.key`` held, from v12 on. Its seed is the path's hash."""
     return Ed25519Signer.from_seed(hashlib.sha256(file.encode()).digest())
 
 
