@@ -9,7 +9,6 @@ import sys
 import pytest
 
 from atoll.organiser.exports.saved_weights import read_weights
-from atoll.protocol.rules.versions import RETIRED
 
 from ..releases.driver import ROUNDS
 from ..releases.json_fields import lost
@@ -23,8 +22,8 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc"),
 ]
-REMOVED = tuple(f".{key} is gone" for key in RETIRED)
-"""The recorded fields that are gone: those of a manifest's tables that only earlier protocols have."""
+REMOVED = ()
+"""The recorded fields that are gone, each as ``.FIELD is gone``. CHANGELOG.md has an upgrade step for each."""
 CHECKED_APART = ("plain", "boxes", "stages", "steered", "cheated")
 
 

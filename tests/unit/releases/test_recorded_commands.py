@@ -12,10 +12,8 @@ from ...releases import record_commands
 from ...releases.released import INTERFACE
 
 RECORDED = json.loads((INTERFACE / "commands.json").read_text())
-REMOVED = {"atoll manifest new": ["--protocol"]}
+REMOVED = {}
 """The recorded options that are gone, by command. CHANGELOG.md has an upgrade step for each."""
-REMOVED_ERRORS = {"RoundVoid", "SimulationError"}
-"""Recorded names that no command could report: an alias of an internal exception, and the simulator's error."""
 
 
 @pytest.fixture(scope="module")
@@ -84,5 +82,4 @@ def test_the_variables_are_still_named_in_the_sources():
 
 
 def test_each_error_keeps_its_exit_code():
-    recorded = {name: code for name, code in RECORDED["exit_codes"].items() if name not in REMOVED_ERRORS}
-    assert recorded.items() <= record_commands.exit_codes().items()
+    assert RECORDED["exit_codes"].items() <= record_commands.exit_codes().items()
