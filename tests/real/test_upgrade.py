@@ -46,9 +46,9 @@ def release(version, today):
     return driver
 
 
-def train_on(nodes, outer_step):
-    """Wait until the nodes hold the same state after a round of the upgraded phase."""
-    commit = nodes[0].wait_for("commit", 2 * START, phase=1, averaged=True)
+def train_on(nodes, outer_step, phase=1):
+    """Wait until the nodes hold the same state after a round of a phase, by default the first after an upgrade."""
+    commit = nodes[0].wait_for("commit", 2 * START, phase=phase or None, averaged=True)
     assert commit["outer_step"] > outer_step
     assert len({node.wait_for("digest", commit=commit["id"])["digest"] for node in nodes}) == 1
     return commit
@@ -60,9 +60,20 @@ def assert_is_upgraded(folder, outer_step, digest):
     assert (upgraded.outer_step, upgraded.bases[0].digest.hex()) == (outer_step, digest)
 
 
-def test_a_stored_host_upgrades_its_run_and_its_link_still_admits_nodes(today):
-    shutil.copytree(FIXTURES["0.11.0"], ".", dirs_exist_ok=True)
-    expected = read_json("expected.json")
+def assert_goes_on_from(last, peers):
+    """Check that each peer has had the state that ``atoll verify`` found, and that no later one lies before it."""
+    for peer in peers:
+        states = peer.all("digest")
+        resumed = [state["digest"] for state in states].index(last["digest"])
+        assert all(state["outer_step"] >= last["head"]["outer_step"] for state in states[resumed:])
+
+
+def resume_stored(folder, today):
+    """Start the stored server, the stored node ``member`` and a newcomer with the stored link.
+
+    Returns the server and the nodes.
+    """
+    shutil.copytree(folder, ".", dirs_exist_ok=True)
     for key in ("host/owner.key", "host/identity.key", "member/identity.key"):
         load_or_create_identity(key, key_of(key))
     for peers in list(Path().rglob("peers")):
@@ -72,10 +83,32 @@ def test_a_stored_host_upgrades_its_run_and_its_link_still_admits_nodes(today):
     server = ("--public-name", listen, "--listen", listen, "--http", http, "--no-observer")
     host = today.start("host", "host", "--state", f"{HERE}/host", *server)
     host.wait_for("web")
-    link = expected["link"].replace(split_link(expected["link"])[0].rstrip("/"), f"http://{http}")
-    nodes = [today.join("node", name, link, data=()) for name in ("member", "newcomer")]
+    link = read_json("expected.json")["link"]
+    link = link.replace(split_link(link)[0].rstrip("/"), f"http://{http}")
+    return host, [today.join("node", name, link, data=()) for name in ("member", "newcomer")]
 
-    last = expected["verify"]["member"]  # It is one commit ahead of the server.
+
+def host_with(earlier, names):
+    """Let a release host and train a run, and stop it. Return its address, and the verification of its last weights."""
+    plan = ("--data", f"{HERE}/sums.jsonl", "--set=round.quorum=2", "--no-observer", "--no-audit")
+    host, address = earlier.host(rounds=2000, plan=plan)
+    nodes = [earlier.join("node", name, address, "--max-upload", "128kbit", data=()) for name in names]
+    nodes[0].wait_for("digest", 2 * START, round=ROUNDS)
+    earlier.stop("a peer", *nodes, host)
+    stored = [earlier.json("verify", "verify", folder) for folder in ("host", *names)]
+    return address, max(stored, key=lambda verified: verified["head"]["outer_step"])
+
+
+def resume(today, address, names):
+    """Start the server and the nodes of :func:`host_with` again, and return them."""
+    host = today.start("host", "host", "--state", f"{HERE}/host", "--json")
+    assert json.loads(host.wait("its address", host.out.read_text))["address"] == address
+    return host, [today.join("node", name, address, data=()) for name in names]
+
+
+def test_a_stored_host_upgrades_its_run_and_its_link_still_admits_nodes(today):
+    host, nodes = resume_stored(FIXTURES["0.11.0"], today)
+    last = read_json("expected.json")["verify"]["member"]  # It is one commit ahead of the server.
     commit = train_on(nodes, last["head"]["outer_step"])
     host.wait_for("digest", commit=commit["id"])
     today.stop("a peer", *nodes, host)
@@ -85,22 +118,41 @@ def test_a_stored_host_upgrades_its_run_and_its_link_still_admits_nodes(today):
     assert {row["peer"] for row in verified["credits"]} > {row["peer"] for row in last["credits"]}
 
 
+def test_a_stored_host_of_0_12_0_goes_on_from_its_last_weights_without_the_original_data(today):
+    host, nodes = resume_stored(FIXTURES["0.12.0"] / "extended", today)
+    last = read_json("expected.json")["verify"]["member"]
+    commit = train_on(nodes, last["head"]["outer_step"])
+    host.wait_for("digest", commit=commit["id"])
+    today.stop("a peer", *nodes, host)
+    assert_goes_on_from(last, [host, nodes[0]])
+    verified = today.json("verify", "verify", "host")
+    assert (verified["ok"], verified["complete"]) == (True, True)
+    assert {row["peer"] for row in verified["credits"]} > {row["peer"] for row in last["credits"]}
+
+
+@pytest.mark.long
+@pytest.mark.cold
+def test_a_run_that_0_12_0_has_hosted_goes_on_from_its_last_weights(today):
+    names = ("first", "second")
+    address, last = host_with(release("0.12.0", today), names)
+
+    host, nodes = resume(today, address, names)
+    commit = train_on(nodes, last["head"]["outer_step"], phase=0)
+    host.wait_for("digest", commit=commit["id"])
+    today.stop("a peer", *nodes, host)
+    assert_goes_on_from(last, [host, *nodes])
+    verified = today.json("verify", "verify", "host")
+    assert (verified["ok"], verified["complete"]) == (True, True)
+
+
 @pytest.mark.long
 @pytest.mark.cold
 def test_a_run_that_0_11_0_has_hosted_continues_and_a_node_of_that_release_is_told_to_update(today):
     earlier = release("0.11.0", today)
-    plan = ("--data", f"{HERE}/sums.jsonl", "--set=round.quorum=2", "--no-observer", "--no-audit")
-    host, address = earlier.host(rounds=2000, plan=plan)
     names = ("first", "second")
-    nodes = [earlier.join("node", name, address, "--max-upload", "128kbit", data=()) for name in names]
-    nodes[0].wait_for("digest", 2 * START, round=ROUNDS)
-    earlier.stop("a peer", *nodes, host)
-    stored = [earlier.json("verify", "verify", folder) for folder in ("host", *names)]
-    last = max(stored, key=lambda verified: verified["head"]["outer_step"])
+    address, last = host_with(earlier, names)
 
-    host = today.start("host", "host", "--state", f"{HERE}/host", "--json")
-    assert json.loads(host.wait("its address", host.out.read_text))["address"] == address
-    nodes = [today.join("node", name, address, data=()) for name in names]
+    host, nodes = resume(today, address, names)
     commit = train_on(nodes, last["head"]["outer_step"])
     host.wait_for("digest", commit=commit["id"])
     outdated = earlier.join("node", "outdated", address, data=())
