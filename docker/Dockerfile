@@ -5,8 +5,8 @@
 # Build arguments, all empty by default (docs/reference/containers.md has examples):
 #   PIP_INDEX_URL, PIP_EXTRA_INDEX_URL, PIP_FIND_LINKS   pip's settings for your own package index
 #   TORCH_INDEX_URL   an extra index that is used only for PyTorch, such as the one for CPU builds or a CUDA version
-#   CUDA              the suffix of a PyTorch build, such as cu130. Leave it empty for the CPU, where any build works.
-ARG PYTHON=3.14
+#   CUDA              the suffix of a PyTorch build, such as cu132. Leave it empty for the CPU, where any build works.
+ARG PYTHON=3.15
 
 FROM python:${PYTHON}-slim AS requirements
 # This separate stage keeps the dependency layers cached until the list of dependencies changes.

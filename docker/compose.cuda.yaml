@@ -1,6 +1,6 @@
 # Gives the nodes of compose.yaml access to this machine's NVIDIA GPUs. It requires the NVIDIA container toolkit.
 #
-#   CUDA=cu130 TORCH_INDEX_URL=... docker compose -f docker/compose.yaml -f docker/compose.cuda.yaml up --build
+#   CUDA=cu132 TORCH_INDEX_URL=... docker compose -f docker/compose.yaml -f docker/compose.cuda.yaml up --build
 #
 # Each node uses one GPU, by default the freest. To spread them, set ATOLL_DEVICE_1=cuda:0 ATOLL_DEVICE_2=cuda:1 and so on.
 x-gpu: &gpu

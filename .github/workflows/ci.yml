@@ -23,7 +23,7 @@ jobs:
     # As root on Debian, .ci/run installs the programs that the tests need. --init reaps the processes that tests orphan,
     # and --privileged lets tests create network namespaces and small disks.
     container:
-      image: python:3.14-bookworm
+      image: python:3.15-bookworm
       options: --init --privileged --shm-size 2g
     env:
       # pip prefers the CPU build of torch from this index. It is much smaller.

@@ -13,7 +13,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 30
     container:
-      image: python:3.14-bookworm
+      image: python:3.15-bookworm
       options: --init
     env:
       PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
@@ -52,7 +52,7 @@ jobs:
       attestations: write
     strategy:
       matrix:
-        build: [cpu, cu126, cu130]
+        build: [cpu, cu132]
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:

@@ -113,11 +113,6 @@ def groups_cost_memory(device: torch.device) -> bool:
     return not torch.is_autocast_enabled("cuda") or torch.get_autocast_dtype("cuda") is not torch.bfloat16
 
 
-def runs_bitsandbytes(device: torch.device) -> bool:
-    """Return False for NVIDIA's cards before Pascal, which torch supports and bitsandbytes does not."""
-    return device.type != "cuda" or bool(torch.version.hip) or torch.cuda.get_device_capability(device) >= (6, 0)
-
-
 def views_of(tensors: Sequence[TensorSpec], flat: Tensor) -> dict[str, nn.Parameter]:
     """Return a parameter for each tensor that shares its memory with ``flat``."""
     if elements(tensors) != flat.numel():

@@ -54,8 +54,6 @@ class Hardware:
     """Whether the device's memory is the machine's RAM."""
     is_forced: bool = False
     """Whether the precision is the user's choice."""
-    runs_bitsandbytes: bool = True
-    """Whether that library has kernels for the device, installed or not."""
 
     def forced_to(self, precision: Precision | None, name: str) -> Hardware:
         """Return the device under ``--precision``. Raises :class:`ResourceError` if it lacks that precision."""
@@ -72,26 +70,10 @@ class Hardware:
             )
         return replace(self, precision=precision, half=None, is_forced=True)
 
-    def check_bitsandbytes(self, shape: ModelShape, optimizer: str, name: str) -> None:
-        """Raise :class:`ResourceError` if a run needs that library, and the device is too old for it."""
-        if self.runs_bitsandbytes:
-            return
-        spec = inner_optimizer(optimizer)
-        if shape.frozen and shape.frozen_dtype == "nf4":
-            part = "4-bit base model"
-        elif spec.needs_bitsandbytes and spec.state_bits == (8,):
-            part = "8-bit optimizer"
-        else:
-            return
-        raise ResourceError(
-            f"this run's {part} needs bitsandbytes, and {name} is too old for that; use a card of compute capability "
-            "6.0 or newer (from the GTX 10 series on), or --device cpu"
-        )
-
     def has_8bit_state(self, optimizer: str) -> bool:
         """Return whether the optimizer's state can be kept in 8 bits."""
         spec = inner_optimizer(optimizer)
-        if spec.needs_bitsandbytes and (self.kind == "mps" or not (self.has_bitsandbytes and self.runs_bitsandbytes)):
+        if spec.needs_bitsandbytes and (self.kind == "mps" or not self.has_bitsandbytes):
             return False
         return 8 in spec.state_bits
 

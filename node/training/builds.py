@@ -5,12 +5,16 @@ from __future__ import annotations
 import subprocess
 from typing import NamedTuple
 
-from atoll.installation import pip_install
+from atoll.installation import TESTED_TORCH, pip_install
 
 SMI_TIMEOUT = 10.0
 """Seconds that ``nvidia-smi`` may take. It hangs when a card has failed."""
-OLDEST_CAPABILITY = (5, 0)
-"""No build of torch supports an older card."""
+BUILD = "cu132"
+"""The CUDA build of the tested torch. It is the default on Linux."""
+OLDEST_CAPABILITY = (7, 5)
+OLDEST_DRIVER = 580
+"""CUDA 13 needs both, and from 2.15 on, torch has no build for CUDA 12 (pytorch/pytorch#190385)."""
+TOO_OLD = "PyTorch no longer supports cards before the RTX 20 series, the GTX 16 series and the T4"
 
 
 class Card(NamedTuple):
@@ -65,22 +69,17 @@ def output_of(*command: str) -> list[str]:
 def matching_build(version: str, driver: str, capability: tuple[int, int] | None) -> str:
     """Return what to install so that torch can use a card.
 
-    The CUDA 13.0 build needs driver 580 and compute capability 7.5. The CUDA 12.6 build needs driver 525 and covers the
-    capabilities from 5.0 to 9.0.
-
     Args:
-        version: The installed version of torch. The tested one replaces it, because it has both builds.
+        version: The installed version of torch, such as ``2.16.0+cpu``.
         driver: The driver's version, or an empty string if it is unknown.
         capability: The card's compute capability, or None if it is unknown.
     """
-    major = driver.partition(".")[0]
-    series = int(major) if major.isdecimal() else None
     if capability is not None and capability < OLDEST_CAPABILITY:
-        return "no build of torch supports this card, so use a newer one or --device cpu"
-    if capability is None or (7, 5) <= capability < (10, 0):
-        is_new = series is not None and series >= 580
-    else:
-        is_new = capability >= (10, 0)
-    build, least = ("cu130", 580) if is_new else ("cu126", 525)
-    update = f"update the NVIDIA driver to {least} or newer, and " if series is not None and series < least else ""
-    return f"{update}install the matching build: {pip_install('torch', build)}"
+        return f"{TOO_OLD}, so use a newer card or --device cpu"
+    series = driver.partition(".")[0]
+    has_old_driver = series.isdecimal() and int(series) < OLDEST_DRIVER
+    update = f"update the NVIDIA driver to {OLDEST_DRIVER} or newer"
+    if version == f"{TESTED_TORCH}+{BUILD}":
+        return update if has_old_driver else "update the NVIDIA driver, or atoll if the card is newer than its torch"
+    install = f"install the matching build: {pip_install('torch', BUILD)}"
+    return f"{update}, and {install}" if has_old_driver else install

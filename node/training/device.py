@@ -14,10 +14,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 import torch
-from packaging.version import Version
 
-from atoll.installation import TESTED_TORCH, pip_install
-from atoll.node.models.network import runs_bitsandbytes
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.host_limits import available_memory
 
@@ -72,12 +69,10 @@ def half_precision(device: torch.device) -> torch.dtype:
 
 
 def _candidates(device: torch.device) -> tuple[torch.dtype, torch.dtype]:
-    """Return a device's safe precisions, the usual one first. That is float32 on NVIDIA's cards before Volta."""
+    """Return a device's safe precisions, the usual one first."""
     if device.type == "cpu":
         return torch.float32, torch.bfloat16
-    is_old = not torch.version.hip and torch.cuda.get_device_capability(device)[0] < 7
-    half = half_precision(device)
-    return (torch.float32, half) if is_old else (half, torch.float32)
+    return half_precision(device), torch.float32
 
 
 def time_device(device: torch.device, width: int = 0) -> None:
@@ -167,8 +162,6 @@ def _idle_card(cards: list[Card], gpus: list[Gpu], problem: str) -> IdleCard | N
         gpus: Those that torch lists.
         problem: Why torch lists none, if it has said so.
     """
-    if gpus and gpus[0].device == "mps":
-        return IdleCard(gpus[0].problem, gpus[0].fix, is_usable=True)
     driver, capability = (cards[0].driver, cards[0].capability) if cards else ("", None)
     is_hidden = os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1")
     has_build = bool(cards) and not is_hidden and (capability is None or capability >= OLDEST_CAPABILITY)
@@ -188,12 +181,7 @@ def _idle_card(cards: list[Card], gpus: list[Gpu], problem: str) -> IdleCard | N
 def _apple_gpu() -> Gpu:
     mps = torch.device("mps")
     total = torch.mps.recommended_max_memory()
-    gpu = Gpu("mps", device_name(mps), total, free_memory(mps) or 0, dtype_name(training_precision(mps)))
-    if gpu.precision == "float32" or Version(torch.__version__).release >= (2, 13):
-        return gpu
-    # See pytorch/pytorch#195910. The loss would look better than it is, and the model would learn to cheat.
-    problem = f"on an Apple GPU, the 16-bit attention of torch {torch.__version__} can see future tokens"
-    return replace(gpu, problem=problem, fix=f"upgrade torch: {pip_install(f'torch=={TESTED_TORCH}')}")
+    return Gpu("mps", device_name(mps), total, free_memory(mps) or 0, dtype_name(training_precision(mps)))
 
 
 def _build() -> str:
@@ -227,13 +215,13 @@ def _cuda_gpu(index: int, free_by_uuid: dict[str, int | None], driver: str) -> G
     device = torch.device("cuda", index)
     name, total, free, dtype, problem, capability = "GPU", 0, 0, torch.float32, "", None
     half = ""
-    is_shared, has_kernels = False, True
+    is_shared = False
     try:
         properties = torch.cuda.get_device_properties(device)
         name, total, capability = properties.name, properties.total_memory, (properties.major, properties.minor)
         dtype, problem = training_precision(device), _lacks_kernels(name, capability)
         half = dtype_name(half_precision(device))
-        is_shared, has_kernels = is_unified(device), runs_bitsandbytes(device)
+        is_shared = is_unified(device)
         if not problem:
             # Asking torch creates a context on the card, which takes hundreds of megabytes until the process ends.
             known = free_by_uuid.get(str(properties.uuid))
@@ -241,7 +229,7 @@ def _cuda_gpu(index: int, free_by_uuid: dict[str, int | None], driver: str) -> G
     except _CUDA_ERRORS as error:
         problem = "" if out_of_memory(error) else _reason(error)  # A full card works, and its memory may return.
     fix = _fix(problem, driver, capability) if problem else ""
-    return Gpu(str(device), name, total, free, dtype_name(dtype), problem, fix, half, is_shared, has_kernels)
+    return Gpu(str(device), name, total, free, dtype_name(dtype), problem, fix, half, is_shared)
 
 
 def _lacks_kernels(name: str, capability: tuple[int, int]) -> str:

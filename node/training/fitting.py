@@ -8,7 +8,6 @@ from typing import cast
 import torch
 
 from atoll.node.models.config import InnerConfig
-from atoll.node.models.network import runs_bitsandbytes
 from atoll.node.models.spec import ModelSpec
 from atoll.node.sizing.choice import Hardware, Workload, choose_fit
 from atoll.node.sizing.device import RUNTIME, Fit
@@ -24,7 +23,7 @@ CONTEXT = RUNTIME // 2
 
 def has_8bit_state(inner: InnerConfig, device: torch.device) -> bool:
     """Return whether the optimizer's state can be kept in 8 bits. For AdamW, that takes bitsandbytes."""
-    return Hardware(device.type, runs_bitsandbytes=runs_bitsandbytes(device)).has_8bit_state(inner.optimizer)
+    return Hardware(device.type).has_8bit_state(inner.optimizer)
 
 
 def cap_allocator(device: torch.device, capacity: int) -> None:
@@ -59,7 +58,7 @@ def fit_device(
 
     Raises:
         DoesNotFit: The weights, gradients and optimizer state alone exceed the memory, or the total exceeds ``limit``.
-        ResourceError: The device lacks ``precision``, or is too old for the run.
+        ResourceError: The device lacks ``precision``.
     """
     free = free_memory(device)
     if free is not None and device.type == "cuda":
@@ -69,16 +68,8 @@ def fit_device(
         time_device(device, shape.width)
     fastest = cast(Precision, dtype_name(training_precision(device, shape.width)))
     half = cast(Precision, dtype_name(half_precision(device))) if device.type == "cuda" else None
-    card = Hardware(
-        device.type,
-        free,
-        fastest,
-        half=half,
-        is_unified=is_unified(device),
-        runs_bitsandbytes=runs_bitsandbytes(device),
-    )
+    card = Hardware(device.type, free, fastest, half=half, is_unified=is_unified(device))
     card = card.forced_to(precision, str(device))
-    card.check_bitsandbytes(shape, inner.optimizer, str(device))
     run = Workload(
         inner.batch, inner.optimizer, micro_batch, in_flight, encoding_vectors, snapshot_share, is_batch_variable
     )

@@ -56,7 +56,6 @@ class Gpu:
     """The 16-bit precision that a CUDA or ROCm card can train in, even if that is not its fastest."""
     is_unified: bool = False
     """Whether a CUDA card's memory is the machine's RAM."""
-    runs_bitsandbytes: bool = True
 
 
 @dataclass(frozen=True)
@@ -75,7 +74,7 @@ class Devices:
 
     torch: str = ""
     build: str = ""
-    """What torch was built for, such as ``CUDA 13.0``, ``ROCm 7.1``, ``MPS`` or ``CPU``."""
+    """What torch was built for, such as ``CUDA 13.2``, ``ROCm 10.0``, ``MPS`` or ``CPU``."""
     driver: str = ""
     """The version of the NVIDIA driver, or an empty string if there is none."""
     gpus: tuple[Gpu, ...] = ()

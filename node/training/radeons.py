@@ -12,7 +12,7 @@ from atoll.installation import pip_install
 
 from .builds import output_of
 
-BUILD = "rocm7.2"
+BUILD = "rocm10.0"
 """The ROCm build of the tested torch."""
 DRIVER_FILE = Path("/dev/kfd")
 TOPOLOGY = Path("/sys/class/kfd/kfd/topology/nodes")

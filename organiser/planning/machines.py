@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from atoll.node.sizing.precision import Precision
+from atoll.node.training.builds import TOO_OLD
 from atoll.protocol.base.errors import ManifestError, UsageError, why_unreadable
 from atoll.protocol.base.units import as_count
 from atoll.protocol.rules.manifest_file import read_toml
@@ -54,7 +55,6 @@ GPUS = {
     for gpu in (
         Gpu("cpu", 16, 0.2, "float32", watts=65),  # This stands for a few cores; measure yours and pass --step-time.
         Gpu("t4", 15, 65, "float16", bandwidth=320e9, watts=70),
-        Gpu("v100", 16, 125, "float16", bandwidth=900e9, watts=300),
         Gpu("rtx2060", 6, 26, "float16", bandwidth=336e9, watts=160),
         Gpu("rtx2070", 8, 30, "float16", bandwidth=448e9, watts=175),
         Gpu("rtx2080", 8, 40, "float16", bandwidth=448e9, watts=215),
@@ -123,6 +123,8 @@ def find_gpu(name: str, field: str) -> Gpu:
     for spelling in (key, f"rtx{key}", key.removesuffix("80gb")):
         if spelling in known:
             return known[spelling]
+    if re.match(r"[vp]100|p40|(gtx)?10[5-8]0", key):
+        raise UsageError(f"{field}: a {name[:40]!r} cannot train, because {TOO_OLD}; leave it out of the plan")
     near = [known[match].name for match in difflib.get_close_matches(key, known, 3, 0.5)]
     hint = f"the nearest are {', '.join(near)}" if near else f"the known ones are {', '.join(GPUS)}"
     raise UsageError(f"{field}: there is no GPU {name[:40]!r}; {hint}. For another, give its TFLOP/s and its memory")

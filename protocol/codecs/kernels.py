@@ -117,7 +117,7 @@ def cache_folder() -> Path | None:
 
 def is_cached(names: Collection[str], cache_dir: Path) -> bool:
     """Return whether a folder has compiled code for all of these kernels. Raises :class:`OSError`."""
-    # numba calls its index kernels_numba.largest-52.py314.nbi, for example.
+    # numba calls its index kernels_numba.largest-52.py315.nbi, for example.
     cached = {file.name.partition(".")[2].partition("-")[0] for file in cache_dir.rglob("*.nbi")}
     return cached.issuperset(names)
 

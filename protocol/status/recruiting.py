@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 DAY = 86_400
 MONTH_DAYS = 30
 
-INSTALL_TOOL = "uv tool install --python 3.14"
+INSTALL_TOOL = "uv tool install --python 3.15"
 """Unlike pipx, uv downloads that Python if the volunteer has another."""
 
 

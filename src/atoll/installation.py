@@ -15,8 +15,8 @@ from pathlib import Path
 
 from .protocol.base.errors import ResourceError, UsageError
 
-TESTED_TORCH = "2.13.0"
-"""The release in constraints.txt. It has the builds ``cu126`` and ``cu130``, and from 2.15 on there is no ``cu126``."""
+TESTED_TORCH = "2.16.0"
+"""The release in constraints.txt."""
 WHEELS = "https://download.pytorch.org/whl"
 IN_IMAGE = Path("/usr/local/bin/atoll-entrypoint")
 
@@ -37,8 +37,6 @@ def pip_install(package: str, build: str = "") -> str:
     if build:
         # Without the suffix, pip would consider the installed build good enough.
         return shlex.join([*_installer(), f"{package}=={TESTED_TORCH}+{build}", "--index-url", index])
-    if package.startswith("torch=="):  # Another release brings other GPU libraries, so those must be free to change.
-        return shlex.join([*_installer(), package])
     return shlex.join([*_atoll(), "env", "install", *package.split()])
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import os
 import sys
 from types import SimpleNamespace
 
@@ -54,11 +53,6 @@ def reset_peak(device=None):
     card.work.peak = card.used
 
 
-def _takes_cudnn():
-    """Return whether torch 2.13 would choose cuDNN's attention, as it does on an H100 or a B200."""
-    return card.capability[0] in (9, 10) and os.environ.get("TORCH_CUDNN_SDPA_DEPRIORITIZED") != "1"
-
-
 def attention(query, key, value, attn_mask=None, dropout_p=0.0, is_causal=False, *, scale=None, enable_gqa=False):
     """The CPU's flash kernel stands in for CUDA's, without dropout. The null GPU shows which one torch chooses."""
     if not query.is_cuda:
@@ -67,8 +61,6 @@ def attention(query, key, value, attn_mask=None, dropout_p=0.0, is_causal=False,
         query, key, value = (part.to(torch.get_autocast_dtype("cuda")) for part in (query, key, value))
     if attn_mask is not None and attn_mask.dtype is torch.bool:
         attn_mask = torch.zeros_like(attn_mask, dtype=query.dtype).masked_fill_(~attn_mask, -torch.inf)
-    if _takes_cudnn() and attn_mask is not None and key.shape[-2] % 128 == 64 and query.requires_grad:
-        query.register_hook(lambda gradient: gradient * torch.nan)  # A real card also needs very low scores for this.
     fused = aten._scaled_dot_product_flash_attention_for_cpu
     return fused(query, key, value, 0.0, is_causal, attn_mask=attn_mask, scale=scale)[0]
 

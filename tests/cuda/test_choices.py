@@ -9,12 +9,8 @@ import numpy as np
 import pytest
 import torch
 
-from atoll import torch_kernels
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, ModelConfig
-from atoll.node.models.device_batch import DeviceBatch
-from atoll.node.models.huggingface.hf_loading import load_pretrained
-from atoll.node.models.loss import next_token_loss
 from atoll.node.training.device import describe_devices, forget_devices, time_cards
 from atoll.node.training.fitting import fit_device
 from atoll.node.training.learner import Learner
@@ -23,7 +19,7 @@ from atoll.protocol.base.errors import ResourceError
 
 from ..unit.node.training.learners import MODEL
 from .card import card
-from .steps import CUDA, QWEN, TEXT, counted, predicted, sized_model
+from .steps import CUDA, TEXT, counted, predicted
 
 pytestmark = pytest.mark.slow
 LARGE = ModelConfig.from_table({"architecture": "qwen3", "preset": "1b", "layers": 3})
@@ -85,34 +81,6 @@ def test_a_precision_that_the_card_lacks_is_refused():
     card.replace("float16")
     with pytest.raises(ResourceError, match=r"cannot train in bfloat16; .* float16 or float32"):
         learner_with(precision="bfloat16")
-
-
-@pytest.mark.parametrize("length", [64, 192])
-def test_an_h100_gives_packed_examples_a_finite_gradient_only_with_atolls_kernels(length):
-    card.capability = (9, 0)
-    spec = spec_of(MODEL.model_copy(update={"context": length}))
-    tokens = torch.zeros(1, length + 1, dtype=torch.long, device=CUDA)
-    batch = DeviceBatch.from_tokens(tokens)._replace(positions=torch.arange(length, device=CUDA)[None] % 32)
-
-    def is_finite():
-        network = spec.build(torch.full((spec.parameters,), 0.01, device=CUDA))
-        next_token_loss(network, batch).backward()
-        return all(parameter.grad.isfinite().all() for parameter in network.parameters())
-
-    with mock.patch.dict(os.environ):
-        os.environ.pop("TORCH_CUDNN_SDPA_DEPRIORITIZED", None)
-        assert not is_finite()
-        torch_kernels.use_built_in()
-        assert is_finite()
-
-
-def test_a_card_before_pascal_is_refused_a_4_bit_base(tmp_path):
-    card.capability = (5, 2)
-    spec = spec_of(sized_model(tmp_path, QWEN | {"num_hidden_layers": 1}, 64, lora_rank=4, base_dtype="nf4"))
-    with pytest.raises(ResourceError, match="4-bit base model needs bitsandbytes, and cuda:0 is too old"):
-        fit_device(spec, InnerConfig(), CUDA)
-    with pytest.raises(ResourceError, match="cuda:0 is too old"):  # Audits and evaluation plan nothing.
-        load_pretrained(tmp_path, four_bit_on=CUDA)
 
 
 @pytest.mark.long

@@ -1,5 +1,6 @@
 """The notebook for Kaggle and Colab. Its cells are plain Python, so they run here without a kernel."""
 
+import contextlib
 import json
 import re
 import socket
@@ -69,20 +70,18 @@ def test_every_step_can_fail_and_the_report_still_has_no_private_details(execute
 
 
 @pytest.mark.parametrize(
-    ("card", "build"),
-    [("Tesla T4, 7.5, 580.82.07", None), ("Tesla T4, 7.5, 550.54.15", "+cu126"), ("Tesla P100, 6.0, 580.1", "+cu126")],
+    ("card", "refusal"),
+    [("Tesla T4, 7.5, 580.82.07", ""), ("Tesla T4, 7.5, 550.54.15", "driver 580"), ("Tesla P100, 6.0, 580.1", "a T4")],
 )
-def test_an_old_card_or_driver_gets_the_build_for_cuda_12(execute, tmp_path, monkeypatch, card, build):
+def test_an_old_card_or_driver_is_refused(execute, tmp_path, monkeypatch, card, refusal):
     for program, script in {"nvidia-smi": f"echo '{card}'", "python": 'echo "$@"'}.items():
         (tmp_path / program).write_text(f"#!/bin/sh\n{script}")
         (tmp_path / program).chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
     write_archive(["src/atoll/__init__.py", "bench/finetune_data/campsite.toml", "constraints.txt"], "")
-    report, variables = execute()
-    assert card in report
-    installed = variables["results"].get("PyTorch for CUDA 12")
-    assert (installed and re.search(r" torch==[\d.]+(\S*) --extra-index-url ", installed["lines"][0])[1]) == build
+    with pytest.raises(RuntimeError, match=refusal) if refusal else contextlib.nullcontext():
+        assert card in execute()[0]
 
 
 def test_the_providers_sitecustomize_stays_out_of_atolls_environment(execute, tmp_path, monkeypatch):

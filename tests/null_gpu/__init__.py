@@ -43,7 +43,8 @@ def environment(capability: int) -> dict[str, str]:
         "TRITON_LIBCUDA_PATH": str(library.parent),
         "NULL_GPU_SM": str(capability),
         "NULL_GPU_MIB": str(MEBIBYTES[capability]),
-        **torch_kernels.VARIABLES,  # As in a node. cuDNN's attention would need a real driver.
+        **torch_kernels.VARIABLES,  # As in a node.
+        "TORCH_CUDNN_SDPA_DEPRIORITIZED": "1",  # cuDNN's attention would need a real driver.
         # What is tuned and timed on this card must never reach a real one.
         "TORCHINDUCTOR_CACHE_DIR": str(CACHE / "inductor"),
         "XDG_STATE_HOME": str(CACHE / "state"),

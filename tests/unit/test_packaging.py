@@ -156,7 +156,7 @@ def test_make_says_what_is_wrong_with_python(interpreter: str, tmp_path: Path) -
         text=True,
     )
     assert done.returncode == 2
-    assert "Python 3.14" in done.stderr
+    assert "Python 3.15" in done.stderr
     assert "Copyright" not in done.stderr, "only the first line of the version is shown"
     assert not (tmp_path / "venv").exists()
 
@@ -208,7 +208,7 @@ esac
 @pytest.mark.slow_after(2)
 @checkout
 @pytest.mark.parametrize(
-    ("lacks", "word"), [("python", "Python 3.14"), ("pip", "-m ensurepip"), ("packages", ""), ("nothing", "")]
+    ("lacks", "word"), [("python", "Python 3.15"), ("pip", "-m ensurepip"), ("packages", ""), ("nothing", "")]
 )
 def test_make_empties_only_an_environment_that_it_has_made(lacks: str, word: str, tmp_path: Path) -> None:
     def run(target: str, lacks: str) -> subprocess.CompletedProcess[str]:

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib.metadata
 import os
-import re
 import shutil
 import signal
 from collections.abc import Callable, Sequence
@@ -14,7 +12,6 @@ from pathlib import Path
 
 import msgspec
 
-from atoll.installation import TESTED_TORCH, pip_install
 from atoll.node.training.options import ranked_gpus
 from atoll.protocol.base.child_process import ChildProcess, exit_text
 from atoll.protocol.base.errors import ResourceError
@@ -26,8 +23,6 @@ from ..trainer.base_supervisor import CLOSE_TIMEOUT
 from ..trainer.channel import Failed, Rank, Setup
 from .world_options import WorldOptions
 
-SHARDING_TORCH = (2, 13)
-"""The oldest torch that is known to have the FSDP2 functions that the sharded trainer calls."""
 NCCL_SHARED_MEMORY = 1 << 30
 """The size of ``/dev/shm`` below which NCCL may run out of it, as it does with Docker's default of 64 MB."""
 LEAST_SHARE = 0.5
@@ -94,20 +89,10 @@ def sharding_devices(
         options: The island's options.
         is_single: Whether the default is one GPU instead of all.
         on_warning: Receives a sentence for the user if the GPUs have to communicate in a slower way.
-
-    Raises:
-        ResourceError: Several devices were asked for, but the installed torch cannot shard.
     """
-    version = importlib.metadata.version("torch")
-    can_shard = tuple(map(int, re.findall(r"\d+", version)[:2])) >= SHARDING_TORCH
-    if not can_shard and max(options.gpus or 1, options.processes, options.machines) > 1:
-        raise ResourceError(
-            f"sharding needs torch {SHARDING_TORCH[0]}.{SHARDING_TORCH[1]} or newer, but {version} is installed; "
-            f"upgrade torch with `{pip_install(f'torch=={TESTED_TORCH}')}`, or use one device"
-        )
     if device not in ("auto", "cuda") or len(offered) == 1:
         return offered
-    if options.machines == 1 and options.gpus is None and (is_single or not can_shard):
+    if options.machines == 1 and options.gpus is None and is_single:
         return [device]
     with contextlib.suppress(OSError):
         size = shutil.disk_usage("/dev/shm").total

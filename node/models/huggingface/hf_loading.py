@@ -22,7 +22,6 @@ from atoll.protocol.base.failed_imports import explain_failed_import
 
 from ..files import read_settings
 from ..layer_files import EMBEDDING, HEAD, Span, layer_of
-from ..network import runs_bitsandbytes
 from ..spec import SHALLOW_VOCABULARY
 from .multimodal import is_multimodal
 from .token_rows import CHANGES
@@ -111,11 +110,6 @@ def load_pretrained(
             if stored["quant_method"] != "mxfp4":
                 _allow_partial_blocks()
         if four_bit_on is not None:
-            if not runs_bitsandbytes(four_bit_on):
-                raise ResourceError(
-                    f"this run's base model is in 4 bits, and {four_bit_on} is too old for that; use a card of compute "
-                    "capability 6.0 or newer, or --device cpu"
-                )
             if importlib.util.find_spec("bitsandbytes") is None:
                 raise ResourceError(f"this run's base model is in 4 bits; run `{pip_install('bitsandbytes')}` to join")
             quantization = BitsAndBytesConfig(

@@ -67,11 +67,9 @@ class _Estimates:
         """The operations per second of each card in each precision."""
 
     def fit(self, group: Sequence[Gpu]) -> Fit | None:
-        """Return the settings on a group, or None if it lacks the memory, the precision or the kernels."""
+        """Return the settings on a group, or None if it lacks the memory or the precision."""
         try:
             cards = [hardware_of(gpu).forced_to(self._options.precision, gpu.name) for gpu in group]
-            for card in cards:
-                card.check_bitsandbytes(self._shape, self._workload.optimizer, "the card")
         except ResourceError:
             return None
         smallest = min(cards, key=lambda card: card.free or 0)

@@ -268,7 +268,6 @@ def assess(
         name = f"{gpu.device} ({gpu.name})"
     if cards or options.device == "cpu":  # Otherwise the survey may have failed, and the trainer decides.
         card = card.forced_to(options.precision, name)
-    card.check_bitsandbytes(shape, inner.optimizer, name)
     stages, shards = manifest.whole.stages, processes * machines
     encode = options.encode if shards == stages.count == 1 else "host"
     coding, _ = coding_of(manifest, encode, options.device if card.kind == "cuda" else "cpu")
@@ -318,9 +317,7 @@ def hardware_of(gpu: Gpu) -> Hardware:
     kind = gpu.device.partition(":")[0]
     fastest = cast(Precision, gpu.precision)
     half = cast(Precision | None, gpu.half or None)
-    return Hardware(
-        kind, gpu.free, fastest, half=half, is_unified=gpu.is_unified, runs_bitsandbytes=gpu.runs_bitsandbytes
-    )
+    return Hardware(kind, gpu.free, fastest, half=half, is_unified=gpu.is_unified)
 
 
 def _check_device(fitted: Fit, name: str) -> Finding:

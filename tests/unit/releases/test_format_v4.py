@@ -144,9 +144,9 @@ def test_a_host_resumes_its_run_under_a_new_identity():
         host = runs.start("host", "host", *server, "--json")
         served = json.loads(host.wait("its address", lambda: host.out.read_text()))
         assert served["run_id"] == EXPECTED["run_ids"]["host"]
-        assert served["install"] == "uv tool install --python 3.14 git+https://example.org/atoll"
+        assert served["install"] == "uv tool install --python 3.15 git+https://example.org/atoll"
         assert (
-            served["install_tested"] == "uv tool install --python 3.14 'atoll[tested] @ git+https://example.org/atoll'"
+            served["install_tested"] == "uv tool install --python 3.15 'atoll[tested] @ git+https://example.org/atoll'"
         )
         assert host.wait_for("digest")["digest"] == EXPECTED["export"]["host"]["digest"]
         assert EXPECTED["lie"]["peer"] in json.dumps(runs.json("bans", "run", "bans", served["address"]))

@@ -94,12 +94,12 @@ def test_a_new_run_fits_a_screen_with_all_its_warnings(say, kind):
 @pytest.mark.parametrize(
     ("is_local", "options", "install"),
     [
-        (False, "", "uv tool install --python 3.14 './atoll.zip[tested]'"),
-        (False, "--verbose", "uv tool install --python 3.14 './atoll.zip[tested]'"),
+        (False, "", "uv tool install --python 3.15 './atoll.zip[tested]'"),
+        (False, "--verbose", "uv tool install --python 3.15 './atoll.zip[tested]'"),
         (
             False,
             "--install https://example.org/a.zip",
-            "uv tool install --python 3.14 'atoll[tested] @ https://example.org/a.zip'",
+            "uv tool install --python 3.15 'atoll[tested] @ https://example.org/a.zip'",
         ),
         (True, "", None),
     ],
@@ -109,7 +109,7 @@ def test_a_host_without_a_source_url_says_once_how_to_pass_atoll_on(say, monkeyp
     monkeypatch.setattr(Summary, "_is_local", is_local)
     corpus(Path("corpus"))
     hosted = say(f"host --preset demo --data corpus {options}")
-    assert re.findall(r"uv tool install --python 3.14 .*", hosted) == ([install] if install else [])
+    assert re.findall(r"uv tool install --python 3.15 .*", hosted) == ([install] if install else [])
     assert hosted.count("git archive -o atoll.zip HEAD") == ("atoll.zip" in (install or ""))
     if options != "--verbose":
         check_screen(hosted)

@@ -111,11 +111,6 @@ def test_the_gpus_of_a_node(monkeypatch):
     assert chosen(is_single=True) == ["auto"]
     assert chosen("cuda:2") == ["cuda:2"]
     assert chosen("cpu", processes=2) == ["cpu", "cpu"]
-    with monkeypatch.context() as old:
-        old.setattr(local_ranks.importlib.metadata, "version", lambda name: "2.9.1+cu126")
-        assert chosen() == ["auto"]
-        with pytest.raises(ResourceError, match=r"needs torch 2\.13 or newer, but 2\.9\.1"):
-            chosen(gpus=2)
     with pytest.raises(ResourceError, match=r"--gpus 5 was given, but this machine has 4 usable GPUs \(1 more"):
         chosen(gpus=5)
     assert local_ranks.suitable_gpus(survey) == ([1, 0, 3, 2], [1, 0], "1 more are full or unusable")

@@ -16,7 +16,7 @@ from tests.support.source_tree import PACKAGES, sources
 
 pytestmark = pytest.mark.cold
 
-OF_TORCH = ["TORCH_DISABLE_NATIVE_JIT", "TORCH_CUDNN_SDPA_DEPRIORITIZED", "TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL"]
+OF_TORCH = ["TORCH_DISABLE_NATIVE_JIT", "TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL"]
 REPORT = f"""
 import atexit, importlib.util, os
 atexit.register(lambda: print(*map(os.environ.get, {OF_TORCH})))

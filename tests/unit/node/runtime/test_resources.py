@@ -10,7 +10,6 @@ import pytest
 
 from atoll.__main__ import run
 from atoll.node.islands.device_survey import Survey
-from atoll.node.islands.ranks import local_ranks
 from atoll.node.islands.ranks.link import RankConnection
 from atoll.node.runtime.checks import arrangement, doctor, resources
 from atoll.node.runtime.fetching import model_download
@@ -149,17 +148,16 @@ def examine(monkeypatch, capsys):
     return examine
 
 
-@pytest.mark.parametrize(("has_boxes", "code"), [(True, 0), (False, 7)])
-def test_the_doctor_asks_for_a_recent_torch_only_to_shard(examine, monkeypatch, tmp_path, has_boxes, code):
+@pytest.mark.parametrize("has_boxes", [True, False])
+def test_the_doctor_checks_the_run_for_all_processes(examine, monkeypatch, tmp_path, has_boxes):
     async def found(*arguments, **options):
         return SimpleNamespace(has_boxes=has_boxes)
 
     checked = []
-    monkeypatch.setattr(local_ranks, "SHARDING_TORCH", (99, 0))
     monkeypatch.setattr(doctor, "_check_network", found)
     monkeypatch.setattr(doctor, "_check_run", lambda *arguments: checked.append(arguments[-1]) or [])
     address = f"atoll:{'0' * 64}@/ip4/127.0.0.1/tcp/9/p2p/{Ed25519Signer.from_seed(bytes(32)).peer_id}"
-    assert examine(address, "--state", tmp_path, "--device", "cpu", "--processes", 2)[0] == code
+    assert examine(address, "--state", tmp_path, "--device", "cpu", "--processes", 2)[0] == 0
     assert checked == [2]
 
 

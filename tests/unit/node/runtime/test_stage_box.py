@@ -185,9 +185,8 @@ def start(monkeypatch):
     monkeypatch.setattr(local_ranks, "_may_have_several_gpus", lambda: True)
     monkeypatch.setattr(local_ranks.shutil, "disk_usage", lambda _: SimpleNamespace(total=64 << 20))
 
-    def run(manifest, torch="2.13.0", **options):
+    def run(manifest, **options):
         monkeypatch.setattr(local_ranks, "os", SimpleNamespace(environ={}))
-        monkeypatch.setattr(local_ranks.importlib.metadata, "version", lambda name: torch)
         said = []
         session = SimpleNamespace(manifest=manifest, event=lambda kind, message: said.append(message))
         machine = asyncio.run(Machine.survey(NodeOptions(str(ADDRESS), **options), said.append))
@@ -198,13 +197,10 @@ def start(monkeypatch):
 
 def test_the_limits_of_sharding_do_not_apply_to_a_box(start):
     three, whole = WorldOptions(gpus=3), SimpleNamespace(has_boxes=False)
-    for torch in ("2.9.1", "2.13.0"):
-        assert start(MANIFEST, torch, world=three) == (["cuda:0", "cuda:1", "cuda:2"], "")
-        used, said = start(MANIFEST, torch, encode=Encode.device)
-        assert used == ["cuda:0", "cuda:1"]
-        assert "leaves out 1 GPU with less memory or another precision; --gpus 3 uses all" in said
-    assert start(whole, "2.9.1") == start(whole, encode=Encode.device) == (["auto"], "")
+    assert start(MANIFEST, world=three) == (["cuda:0", "cuda:1", "cuda:2"], "")
+    used, said = start(MANIFEST, encode=Encode.device)
+    assert used == ["cuda:0", "cuda:1"]
+    assert "leaves out 1 GPU with less memory or another precision; --gpus 3 uses all" in said
+    assert start(whole, encode=Encode.device) == (["auto"], "")
     used, said = start(whole)
     assert (len(used), said.count("NCCL")) == (2, 1)
-    with pytest.raises(ResourceError, match="sharding needs torch"):
-        start(whole, "2.9.1", world=three)

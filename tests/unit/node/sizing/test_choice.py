@@ -53,7 +53,6 @@ def machine(monkeypatch, tmp_path):
     monkeypatch.setattr(resources, "_check_disks", lambda *_: [])
     monkeypatch.setattr(fitting, "time_device", lambda *_: None)
     monkeypatch.setattr(fitting, "is_unified", lambda _: False)
-    monkeypatch.setattr(fitting, "runs_bitsandbytes", lambda _: True)
     monkeypatch.setattr(fitted, "cap_allocator", lambda *_: None)
     monkeypatch.setattr(fitted_stage, "StageLearner", lambda *_, fit, **__: fit)
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
 import warnings
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -13,9 +11,8 @@ import torch
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, ModelConfig
 from atoll.node.runtime.checks.doctor import check_devices
-from atoll.node.runtime.checks.resources import hardware_of, missing_gpu
+from atoll.node.runtime.checks.resources import missing_gpu
 from atoll.node.sizing.device import DoesNotFit
-from atoll.node.sizing.shape import ModelShape
 from atoll.node.training import builds, device, radeons, speed
 from atoll.node.training.device import (
     choose_device,
@@ -23,7 +20,7 @@ from atoll.node.training.device import (
     describe_devices,
     unusable_gpu,
 )
-from atoll.node.training.fitting import fit_device, has_8bit_state
+from atoll.node.training.fitting import fit_device
 from atoll.node.training.learner import within_memory
 from atoll.node.training.options import LEAST_FREE, had_gpu, ranked_gpus, remember_device
 from atoll.protocol.base.errors import ResourceError
@@ -91,7 +88,7 @@ def machine(monkeypatch, tmp_path):
         for name, query in queries.items():
             monkeypatch.setattr(torch.cuda, name, query)
         monkeypatch.setattr(device, "difference_from_cpu", lambda place: use(place) or "")
-        monkeypatch.setattr(torch, "__version__", "2.13.0+cu130" if cuda else "2.13.0")
+        monkeypatch.setattr(torch, "__version__", "2.16.0+cu132" if cuda else "2.16.0")
         monkeypatch.setattr(torch.version, "cuda", cuda)
         monkeypatch.setattr(torch.version, "hip", hip)
         device.forget_devices()
@@ -169,12 +166,12 @@ def test_a_full_card_is_chosen_and_waited_for(machine, driver):
 @pytest.mark.parametrize(
     ("setup", "capability", "reason", "fix"),
     [
-        ({"warning": OLD_DRIVER, "driver": "550.54.15"}, (8, 6), "too old (found version 12040)", "2.13.0+cu126 --"),
-        ({"warning": OLD_DRIVER, "driver": "470.82"}, (7, 5), "too old", "update the NVIDIA driver to 525"),
-        ({"warning": OLD_DRIVER, "driver": "570.1"}, (12, 0), "too old", "update the NVIDIA driver to 580"),
-        ({}, (7, 0), "compute capability 7.0", " torch==2.13.0+cu126 --"),
-        ({}, (3, 7), "compute capability 3.7", "no build of torch supports"),
-        ({"cuda": None}, (8, 9), "built without CUDA", " torch==2.13.0+cu130 --"),
+        ({"warning": OLD_DRIVER, "driver": "550.54.15"}, (8, 6), "too old (found version 12040)", "driver to 580"),
+        ({"warning": OLD_DRIVER, "driver": "550.54.15"}, (6, 1), "too old", "no longer supports"),
+        ({}, (7, 0), "compute capability 7.0", "no longer supports cards before the RTX 20 series"),
+        ({"cuda": None}, (6, 1), "built without CUDA", "no longer supports"),
+        ({"cuda": None}, (8, 9), "built without CUDA", " torch==2.16.0+cu132 --"),
+        ({"cuda": None, "driver": "570.1"}, (12, 0), "built without CUDA", "driver to 580 or newer, and install"),
         ({"error": torch.cuda.DeferredCudaCallError("failed lazily\n\nat")}, (8, 6), "failed lazily", "nvidia-smi"),
     ],
 )
@@ -189,16 +186,17 @@ def test_an_unusable_gpu_is_explained_with_its_fix(machine, setup, capability, r
         choose_device("cuda")
     assert unusable_gpu() in str(caught.value)
     assert "\n" not in str(caught.value)
-    assert verdicts(tmp_path) == (REFUSED if "install the matching build" in found.fix else WARNED)
+    assert ("install" in found.fix) <= ("cuda" in setup), "the installed build is the only one"
+    assert verdicts(tmp_path) == (REFUSED if "driver to 580" in found.fix or "+cu132" in found.fix else WARNED)
 
 
 @pytest.mark.parametrize(
     ("versions", "chip", "fix", "verdict"),
     [
-        ([110001], "gfx1101", "torch==2.13.0+rocm7.2 --index-url https://download.pytorch.org/whl/rocm7.2", REFUSED),
-        ([110003, 100306, 120001], "gfx1201", "+rocm7.2", REFUSED),
-        ([90010], "gfx90a", "+rocm7.2", REFUSED),
-        ([110003], "gfx1103", "+rocm7.2", WARNED),
+        ([110001], "gfx1101", "torch==2.16.0+rocm10.0 --index-url https://download.pytorch.org/whl/rocm10.0", REFUSED),
+        ([110003, 100306, 120001], "gfx1201", "+rocm10.0", REFUSED),
+        ([90010], "gfx90a", "+rocm10.0", REFUSED),
+        ([110003], "gfx1103", "+rocm10.0", WARNED),
         ([100301], "gfx1031", "HSA_OVERRIDE_GFX_VERSION=10.3.0, and install", WARNED),
         ([80003], "gfx803", "no kernels", WARNED),
         ([100306, 90012, "", "junk"], "", "", SILENT),
@@ -221,7 +219,7 @@ def test_the_refusal_names_the_radeon_instead_of_nvidias_driver(machine):
     assert "gfx1103" in unusable_gpu()
     (radeons.TOPOLOGY / "1/properties").write_text("gfx_target_version 110000\n")
     device.forget_devices()
-    with pytest.raises(ResourceError, match=r"stay idle: .*gfx1100.*rocm7\.2; .* --device cpu$") as caught:
+    with pytest.raises(ResourceError, match=r"stay idle: .*gfx1100.*rocm10\.0; .* --device cpu$") as caught:
         choose_training_device("auto")
     assert caught.value.exit_code == 7
 
@@ -265,21 +263,6 @@ def test_windows_is_asked_for_a_radeon(machine, tmp_path, name, verdict):
     assert (f"cannot use the {name}; install ROCm for WSL" in unusable_gpu()) == (verdict == WARNED)
 
 
-@pytest.mark.parametrize(("capability", "is_new_enough"), [((5, 2), False), ((6, 0), True)])
-def test_a_card_before_pascal_gets_nothing_from_bitsandbytes(machine, monkeypatch, capability, is_new_enough):
-    machine(card(capability=capability))
-    monkeypatch.setattr(torch.cuda, "get_arch_list", lambda: ["sm_50", "sm_60"])
-    found = hardware_of(describe_devices().gpus[0])
-    shape = ModelShape.from_preset("tiny")
-    assert has_8bit_state(InnerConfig(optimizer="adamw"), torch.device("cuda:0")) <= is_new_enough
-    assert replace(found, has_bitsandbytes=True).has_8bit_state("adamw") == is_new_enough
-    assert found.has_8bit_state("muon")
-    found.check_bitsandbytes(shape, "adamw", "the card")
-    for needy, optimizer in [(replace(shape, frozen=1, frozen_dtype="nf4"), "muon"), (shape, "adamw8bit")]:
-        with contextlib.nullcontext() if is_new_enough else pytest.raises(ResourceError, match=r"capability 6\.0"):
-            found.check_bitsandbytes(needy, optimizer, "the card")
-
-
 def test_a_node_that_had_a_gpu_does_not_fall_back_to_the_cpu(machine, tmp_path):
     machine(driver="")
     remember_device(tmp_path, "cuda:1")
@@ -293,7 +276,7 @@ def test_a_node_that_had_a_gpu_does_not_fall_back_to_the_cpu(machine, tmp_path):
 @pytest.mark.parametrize(
     ("capability", "arch", "expected"),
     [
-        ((6, 1), "", "float32"), ((7, 0), "", "float16"), ((7, 5), "", "float16"), ((8, 0), "", "bfloat16"),
+        ((7, 5), "", "float16"), ((8, 0), "", "bfloat16"),
         ((9, 0), "gfx906:sramecc+", "float16"), ((9, 0), "gfx90a:sramecc+", "bfloat16"),
         ((10, 3), "gfx1030", "float16"), ((11, 0), "gfx1100", "bfloat16"),
     ],
@@ -308,7 +291,7 @@ def test_a_rocm_build_is_used(machine):
     assert (describe_devices().build, suitable_gpus(), choose_device("auto").index) == ("ROCm 7.1", [1, 0], 1)
 
 
-def test_an_apple_gpu_is_used(machine, monkeypatch, tmp_path):
+def test_an_apple_gpu_is_used(machine, monkeypatch):
     machine(cuda=None, driver="")
     with pytest.raises(ResourceError, match="0 usable MPS devices"):
         choose_device("mps")
@@ -322,15 +305,6 @@ def test_an_apple_gpu_is_used(machine, monkeypatch, tmp_path):
     assert suitable_gpus() == []
     with pytest.raises(ResourceError, match="0 usable CUDA devices"):
         choose_device("cuda")
-
-    monkeypatch.setattr(torch, "__version__", "2.12.1")
-    device.forget_devices()
-    assert (choose_device("auto").type, verdicts(tmp_path)) == ("cpu", REFUSED)
-    with pytest.raises(ResourceError, match=r"can see future tokens; upgrade torch: .*torch==2\.13\.0"):
-        choose_device("mps")
-    monkeypatch.setattr(torch.backends.mps, "is_macos_or_newer", lambda *_: False)  # It then computes in float32.
-    device.forget_devices()
-    assert choose_training_device("auto").type == "mps"
 
 
 @pytest.mark.parametrize("output", ["", "No devices were found", "GPU-1, A100, 535.1, [N/A], [N/A]", "\\377,,"])

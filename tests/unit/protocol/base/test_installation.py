@@ -33,13 +33,12 @@ def home(tmp_path, monkeypatch):
 )
 def test_torch_goes_into_the_environment_of_atoll(home, file, text, start):
     (home / file).write_text(text)
-    assert pip_install("torch==9") == f"{start} torch==9"
-    assert pip_install("torch", "cu126").startswith(f"{start} torch=={TESTED_TORCH}+cu126 --index-url https://")
+    assert pip_install("torch", "rocm10.0").startswith(f"{start} torch=={TESTED_TORCH}+rocm10.0 --index-url https://")
 
 
 def test_an_image_is_built_again(home):
     (home / "entrypoint").touch()
-    assert "--build-arg CUDA=cu126" in pip_install("torch", "cu126")
+    assert "--build-arg CUDA=rocm10.0" in pip_install("torch", "rocm10.0")
     assert 'atoll env install "a>=1" "b"' in pip_install("a>=1 b")
 
 
@@ -77,7 +76,7 @@ def test_all_places_name_the_same_tested_torch():
 
 def test_an_update_forces_only_atoll_itself_and_keeps_a_special_torch(home, monkeypatch):
     (home / "pipx_metadata.json").write_text("{}")
-    monkeypatch.setattr(installation, "_installed", lambda: {"torch": f"{TESTED_TORCH}+cu126"})
+    monkeypatch.setattr(installation, "_installed", lambda: {"torch": f"{TESTED_TORCH}+rocm10.0"})
     commands = how_to_update().split("`")[1].split(" && ")
     assert commands == [
         "pipx runpip atoll install --force-reinstall --no-deps URL",

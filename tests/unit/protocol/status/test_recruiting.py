@@ -22,11 +22,11 @@ PLAIN = str(ADDRESS)
 @pytest.mark.parametrize(
     ("url", "command"),
     [
-        ("https://example.org/me/atoll", "uv tool install --python 3.14 git+https://example.org/me/atoll"),
-        ("git+https://example.org/atoll.git@v1", "uv tool install --python 3.14 git+https://example.org/atoll.git@v1"),
+        ("https://example.org/me/atoll", "uv tool install --python 3.15 git+https://example.org/me/atoll"),
+        ("git+https://example.org/atoll.git@v1", "uv tool install --python 3.15 git+https://example.org/atoll.git@v1"),
         (
             "https://example.org/a.tar.gz?x=1&y=$(z)",
-            "uv tool install --python 3.14 'https://example.org/a.tar.gz?x=1&y=$(z)'",
+            "uv tool install --python 3.15 'https://example.org/a.tar.gz?x=1&y=$(z)'",
         ),
     ],
 )
@@ -40,7 +40,7 @@ def test_the_install_command(url, command):
     [
         (
             {"url": "https://example.org/a.git", "vcs_info": {"commit_id": "ab"}},
-            "uv tool install --python 3.14 git+https://example.org/a.git@ab",
+            "uv tool install --python 3.15 git+https://example.org/a.git@ab",
         ),
         ({"url": "https://me:secret@example.org/a.zip"}, None),
         ({"url": "https://example.org/a.zip?token=secret"}, None),
@@ -108,9 +108,9 @@ def test_an_own_loop_says_where_its_script_is_and_what_its_data_is():
 
 def test_the_page_has_the_released_install_command_beside_the_tested_one():
     about = describe_run(manifest(), PLAIN, recruiting=Recruiting(install="https://example.org/a.zip")).about
-    assert about.install == "uv tool install --python 3.14 https://example.org/a.zip"
-    assert about.install_tested == "uv tool install --python 3.14 'atoll[tested] @ https://example.org/a.zip'"
-    assert about.install_archive == "uv tool install --python 3.14 './atoll.zip[tested]'"
+    assert about.install == "uv tool install --python 3.15 https://example.org/a.zip"
+    assert about.install_tested == "uv tool install --python 3.15 'atoll[tested] @ https://example.org/a.zip'"
+    assert about.install_archive == "uv tool install --python 3.15 './atoll.zip[tested]'"
 
 
 def test_metrics_are_finite_numbers_with_short_printable_names():
