@@ -3,8 +3,6 @@
 ``.ci/run`` prints them last, because a CI service may keep only the end of a long log.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

@@ -4,8 +4,6 @@ If any are still alive after ten seconds, the script prints them and exits with 
 first. It reads /proc, so it does nothing on systems other than Linux.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -10,8 +10,6 @@ where it can, unless it is given ``--upgrade`` or ``--upgrade-package NAME``.
 ``--verify`` writes nothing. It checks that the atoll of this Python runs on exactly the locked versions.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -22,8 +22,6 @@ The first three parts train 204,000 weights for 60 rounds. Each corpus has unlik
     Eight honest members of a small run, with and without an auditor. It should add at most 5 % to their traffic.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

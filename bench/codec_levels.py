@@ -8,8 +8,6 @@ The second table gives the loss of short runs with four simulated peers. Contrib
 codec, with and without error feedback.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Callable

@@ -10,8 +10,6 @@ A tuned case chooses the outer rate of each codec on a seed that it does not rep
 ``subwords`` trains a tokenizer, and ``lora`` downloads SmolLM2-135M.
 """
 
-from __future__ import annotations
-
 import argparse
 import functools
 import os

@@ -19,8 +19,6 @@ closest bitsandbytes kernels. It then measures a round's cost to a trainer that 
 memory: writing its contribution to the memory shared with its node, and applying a commit from that memory.
 """
 
-from __future__ import annotations
-
 import argparse
 import functools
 import json

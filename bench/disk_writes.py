@@ -9,8 +9,6 @@ kernel would do by itself within a round of usual length. The target is a calcul
 This needs Linux, and a state folder on a disk.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

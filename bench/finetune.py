@@ -29,8 +29,6 @@ functions do and answer with their docstrings. The data of ``facts`` and ``varie
 model-written. The models are downloaded from Hugging Face.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import asyncio

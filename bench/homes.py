@@ -11,8 +11,6 @@ router allows hole punching, which is what a plan assumes. The links must be slo
 that is late loses its share to the relay, which costs more bytes.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import statistics

@@ -13,8 +13,6 @@ without its weights, and `atoll doctor` tests torch, so those have no target. Th
 Requires Linux.
 """
 
-from __future__ import annotations
-
 import argparse
 import compileall
 import os

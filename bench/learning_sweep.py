@@ -10,8 +10,6 @@ is measured first, to choose a number of rounds that takes the given CPU time. L
     python -m bench.learning_sweep --new-run rules late --json trials.json
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -23,8 +23,6 @@ run one round with equal partitions, probe in turn, and refine their estimates d
 Requires root and an otherwise idle machine, because user processes add the latency.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

@@ -12,8 +12,6 @@ the averages. The schemes differ in who chooses the directions and in what is av
   (:mod:`atoll.protocol.diloco.lowrank`).
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import time

@@ -10,8 +10,6 @@ than half::
 The case ``reducer`` measures the CPU time of merging a chunk instead.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import os

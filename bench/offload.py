@@ -9,8 +9,6 @@ that a node shares with its trainer count once, for the trainer. The targets are
 this needs Linux, 16 GB of RAM and 40 GB of disk space.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

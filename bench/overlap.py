@@ -23,8 +23,6 @@ With ``--device cuda`` the trainer computes and encodes on the GPU, as a node's 
 The benchmark runs on loopback first, where a round's work is most concentrated, then on limited links (requires root).
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

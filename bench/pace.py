@@ -9,8 +9,6 @@ steps, once from the newcomer's first contribution on, and once without its firs
 six fast peers with the same six and two slow ones.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import multiprocessing

@@ -8,8 +8,6 @@ from a node leaving the old phase to its training in the new one. The targets ar
 rewound. The target is 2 %.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

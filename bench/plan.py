@@ -9,8 +9,6 @@ The predictions are given the measured time of an inner step, as ``--step-time``
 rounds and failures and not the assumed speed of a device.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

@@ -14,8 +14,6 @@
         python -m bench.probes time --preset 150m
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sysconfig

@@ -28,8 +28,6 @@ Without --peers, the whole grid runs row by row. With --json FILE, rows already 
 commit and machine are not measured again.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

@@ -13,8 +13,6 @@ without an attacker. Without one, all nine volunteers should train within 40 rou
 In the open run, which has the same audits, the impatient attacker keeps :data:`AT_ONCE` identities in the run.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

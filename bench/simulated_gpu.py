@@ -6,8 +6,6 @@
 The device holds sizes without values, so nothing is timed. docs/dev/testing.md describes it.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -4,8 +4,6 @@ Each variant trains one lane from the same weights on the same samples. A varian
 or the width of a bottleneck, which travels as int8. The first one is the reference.
 """
 
-from __future__ import annotations
-
 import argparse
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial

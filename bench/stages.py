@@ -10,8 +10,6 @@ The bound on the share of time in which a stage computes is m·t / ((m + S − 1
 micro-batches that take t seconds in each stage, and a delay of h seconds per hop.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -25,8 +25,6 @@ steps``. Choose the model and the number of inner steps so that a round's steps 
 Requires root and an otherwise idle machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

@@ -8,8 +8,6 @@ Take the seconds from ``python -m bench.probes time``, and the z from ``python -
 All members have passed long ago. Then one joins, or one begins to send noise, at a random moment between two commits.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

@@ -5,8 +5,6 @@ page and watches for a minute, while a new commit arrives with every poll. A run
 first, as the baseline for the time to draw and for the memory. Requires Linux and Chromium.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import tempfile

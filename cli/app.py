@@ -4,8 +4,6 @@ No command module imports anything heavy at its top, so that ``atoll --help`` an
 exit code, and ``atoll.__main__`` is the only place where errors become messages.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import typer

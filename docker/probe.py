@@ -5,8 +5,6 @@ handshake, and a recent write to the event log, which atoll updates every few se
 the standard library.
 """
 
-from __future__ import annotations
-
 import argparse
 import socket
 import sys

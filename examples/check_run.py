@@ -34,8 +34,6 @@ It needs only `manifest.toml`, `phases/`, `store/`, `history/` and any `phase-*/
 folder also holds private keys. Stop the server before you copy them, or the copy may lack its newest rounds.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import struct

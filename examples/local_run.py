@@ -1,7 +1,5 @@
 """The command line of the examples. It runs a bootstrap peer and several training peers on this machine."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import multiprocessing

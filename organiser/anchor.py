@@ -1,7 +1,5 @@
 """Implements ``atoll anchor``: finds and verifies a commit, signs an anchor for it, and sends that to the peers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

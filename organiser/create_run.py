@@ -1,7 +1,5 @@
 """:func:`create_run`, which writes and signs the manifest of a run for a user's own model."""
 
-from __future__ import annotations
-
 import contextlib
 import fnmatch
 import os

@@ -1,7 +1,5 @@
 """Predicts a run's end from its recent commits, and finds out when its tickets and permissions expire."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import statistics

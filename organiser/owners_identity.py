@@ -1,7 +1,5 @@
 """Lets the owner's commands connect under the owner's id. With an access list, no temporary id gets commits."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Turns a row of a prompt file into a :class:`Prompt`, with the reader of the training data."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Reads the prompts that the page shows, and gives them to a live run's servers for ``atoll run prompts``."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable

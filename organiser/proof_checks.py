@@ -1,7 +1,5 @@
 """Verifies what accuses a peer, for ``atoll verify``: the proofs of lies, and the auditor's stored records."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -3,8 +3,6 @@
 The run's peers store the tickets, so the owner needs only the key and the run address.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Implements ``atoll verify``: finds a run's history in a folder or on the network, and reports on it."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

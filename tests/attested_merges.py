@@ -3,8 +3,6 @@
 ``python -m tests.attested_merges [KIND ...]`` measures how far a reducer can push an average unnoticed.
 """
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 Usage: ``python tests/check_wheel.py WHEEL_OR_SITE_PACKAGES``. Prints any problems and then exits with code 1.
 """
 
-from __future__ import annotations
-
 import sys
 import zipfile
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What the commands that strike swarms have in common: how faults are named, and how they end when told to."""
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

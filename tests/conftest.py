@@ -1,7 +1,5 @@
 """Settings for the whole test suite: the order of the tests, their tiers, shared caches, forks and ``--luck``."""
 
-from __future__ import annotations
-
 import functools
 import gc
 import os

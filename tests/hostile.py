@@ -4,8 +4,6 @@ What it sends is put together here, frame by frame, from docs/spec/protocol.md (
 on the simulated transport and on libp2p.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

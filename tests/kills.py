@@ -8,8 +8,6 @@ over each phase: the inner steps; from the first peer's freeze to the seal; from
 A *crash* resets the connections, as a killed process does; *power* and *freeze* leave nothing but silence.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

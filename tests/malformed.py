@@ -1,8 +1,6 @@
 """Payloads of every codec that no encoder writes, and norms that no tensor can have (docs/spec/codecs.md), each made
 from an honest one."""
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The main features of a run, the pairs that docs/reference/planner.md refuses, and few runs that cover all others."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections import Counter

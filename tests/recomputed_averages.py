@@ -6,8 +6,6 @@ and in the order in which its reducer added them, so that it must come out bit f
 formulas that share nothing with it but the decoding (:mod:`.simulated.merged`), within the codec's error.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

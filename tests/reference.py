@@ -4,8 +4,6 @@ The command reference follows the typer application, and the manifest reference 
 command, option, table or field appears without a change to this file.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import json

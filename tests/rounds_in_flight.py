@@ -6,8 +6,6 @@ took and how far apart they were, how many it had in flight at most, and how ful
 of each fragment to the one before the last.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import statistics

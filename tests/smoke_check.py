@@ -3,8 +3,6 @@
 Prints the problems and exits with code 1 if the run did not train as expected.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

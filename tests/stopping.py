@@ -4,8 +4,6 @@ The kernel gives a signal to one thread of a process, as a rule its first. Until
 the others run on: on a busy machine long enough to answer what they are asked.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """A member that still lacks averaged chunks when the others commit: on the simulated network and over libp2p."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from typing import Any

@@ -4,8 +4,6 @@
 done at a fault come on top of it, and no others.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterable, Sequence
 

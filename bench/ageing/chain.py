@@ -1,7 +1,5 @@
 """Makes the valid, signed commits of a swarm whose members come and go."""
 
-from __future__ import annotations
-
 import multiprocessing
 from collections.abc import Iterator
 from multiprocessing.connection import Connection

@@ -13,8 +13,6 @@ The two servers take turns, because the speed of a shared machine drifts. The ex
 Requires Linux.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import tempfile

@@ -1,7 +1,5 @@
 """Measures two servers in turns, so that a change in the machine's speed affects both."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import statistics

@@ -1,7 +1,5 @@
 """Counts the files of data that the leases of a chain make its members download."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from atoll.protocol.rules.allotments import allotted_to, cursor_after

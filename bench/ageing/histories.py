@@ -1,7 +1,5 @@
 """Makes the state folders of two servers of one run. The younger is a copy that is taken on the way."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Lets ``atoll host`` plan a tiny run with allotments, and prepare a state folder for it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs atoll's commands, and reads the CPU time of processes."""
 
-from __future__ import annotations
-
 import contextlib
 import resource
 import sys

@@ -1,7 +1,5 @@
 """A real server on a state folder, and what it costs to start it and to use it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Writes commits into a state folder, as a server that followed them would have."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter

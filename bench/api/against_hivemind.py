@@ -8,8 +8,6 @@ The third process is killed when it reaches half of the rounds. The wall time ru
 from the first step of any process to the last step of the survivors, and the loss is on held-out data.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import hashlib

@@ -5,8 +5,6 @@
 The peer saves its progress as often as it does by default, and those exchanges are part of the result.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import tempfile

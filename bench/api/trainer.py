@@ -6,8 +6,6 @@ The targets: the peers share under 1 % of their batches, and reach a lower held-
 as many steps as the faster of them. A lone peer in a run of its own is shown too. It takes at least as many steps.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

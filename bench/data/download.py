@@ -8,8 +8,6 @@ targets are that a node downloads at most a quarter of what the run consumes, pl
 waits under 1 % of the time after its first batch.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -6,8 +6,6 @@ The target is that the large corpus costs less than 300 MB more. A node's figure
 of all its processes. It needs Linux, and disk space for the large file, which is deleted afterwards.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

@@ -9,8 +9,6 @@ Parquet. A corpus of 1 MB shows how much of the time any start takes. The restar
 It needs Linux, and disk space for three times the corpus, which is deleted afterwards.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

@@ -10,8 +10,6 @@ The commands run in this process after a warm-up, so imports do not dilute the r
 the functions which survey it. All times include the processes that render the chat template.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import gc

@@ -6,8 +6,6 @@ The target: in eval mode, the two runs of a style end within 2 % of each other. 
 generated or comes with Python, and any warning of atoll is an error. ``resnet`` needs ``pip install timm``.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

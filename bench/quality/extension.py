@@ -10,8 +10,6 @@ extend`` derive. Both runs have the same batch and the same samples. The target 
 ``--real`` runs ``atoll host`` and its nodes instead, and ``atoll run extend`` after the short run's end.
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

@@ -5,8 +5,6 @@ The text is that of the system's message catalogues. The run has the defaults of
     python -m bench.quality.private_data --seeds 3
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import gettext

@@ -13,8 +13,6 @@ up to three times, and with a model of the cache. The target is that no node dow
 trains on, plus one cache.
 """
 
-from __future__ import annotations
-
 import argparse
 import gettext
 import os

@@ -9,8 +9,6 @@ default schedule. The target is that the mean of the states in the last fifth re
     python -m bench.quality.weight_average --json trials.json
 """
 
-from __future__ import annotations
-
 import argparse
 from dataclasses import replace
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Runs one system in one condition, and returns its record."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -5,8 +5,6 @@ command resumes an interrupted race. The exit code is 1 if a case failed or the 
 The package's docstring describes the method.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import sys

@@ -1,7 +1,5 @@
 """What is the same for every system: the model, the data, the machines, their links and the kills."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from atoll.node.models.config import ModelConfig

@@ -3,8 +3,6 @@
 It uses local updates. With gradient averaging, each update would wait for the links, and a race would have few.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import signal
 from typing import Any

@@ -1,7 +1,5 @@
 """What a process of an alternative is told on its command line."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from .course import Course

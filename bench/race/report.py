@@ -1,7 +1,5 @@
 """Turns the records of one race into a table and a verdict, those of several seeds into means, and all into a plot."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path

@@ -10,8 +10,6 @@ its timeout (10 s is 13 s at the default pace). hivemind had 40 and 70 steps in 
 with unequal ones. The other settings were not searched one by one. ``alpha`` is that of arXiv:2501.18512.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from atoll.node.models.config import InnerConfig

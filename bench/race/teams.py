@@ -1,7 +1,5 @@
 """Starts the server and the nodes of each system, and collects the weights that they have averaged."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """A lighthouse or a replica of torchft's streaming DiLoCo, set up as its README and ``train_diloco.py`` describe."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

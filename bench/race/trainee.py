@@ -1,7 +1,5 @@
 """The part of an alternative's node that is not the alternative: the model, the samples, the optimizer and the pace."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

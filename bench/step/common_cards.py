@@ -5,8 +5,6 @@
 Each process has a null GPU of its own, so the peaks of the trainer and the compiler are added up.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -6,8 +6,6 @@ The plain loop compiles the model and its loss as one graph, which takes time fo
 extrapolated from one and two layers, and the peaks are compared at two layers. Both loops use AdamW.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -10,8 +10,6 @@ times the speed, with the same loss and gradients.
 ``launches`` counts the operations of one block in bfloat16 that would launch a kernel on a GPU, for the planner.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

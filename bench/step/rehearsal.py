@@ -7,8 +7,6 @@ rehearsed row. The second has 64 packed examples in a step, a vocabulary of 152,
 model is downloaded from Hugging Face.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """Shared benchmark code: result rows and tables, worker processes that run commands, memory readings and test data."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import functools

@@ -3,8 +3,6 @@
 Each kind is written once into a folder of its own. The manuals need ``apt-get`` and ``dpkg-deb``, but not root.
 """
 
-from __future__ import annotations
-
 import gzip
 import importlib.metadata
 import itertools

@@ -4,8 +4,6 @@ Many kernels lack netem, so packets are queued to this process instead (NFQUEUE 
 them in order after the delay, and exits when its namespace or its parent is gone.
 """
 
-from __future__ import annotations
-
 import ctypes
 import select
 import socket

@@ -1,7 +1,5 @@
 """What the documented commands teach with their defaults, beside TRL, for ``python -m bench.finetune facts``."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

@@ -1,7 +1,5 @@
 """A baseline without encryption, compression or fault tolerance: torch.distributed's ``all_reduce`` over gloo."""
 
-from __future__ import annotations
-
 import os
 import socket
 import statistics

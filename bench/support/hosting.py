@@ -1,7 +1,5 @@
 """Runs ``atoll host`` and its nodes as processes on this machine, as a user would start them."""
 
-from __future__ import annotations
-
 import json
 import math
 import socket

@@ -1,7 +1,5 @@
 """Runs a module in a namespace without forking: ``python -m bench.support.inside NAMESPACE MODULE ARGUMENT…``."""
 
-from __future__ import annotations
-
 import os
 import sys
 

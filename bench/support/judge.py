@@ -1,7 +1,5 @@
 """Scores a fine-tuned chat model without any code of atoll, on the model-written sets in ``bench/finetune_data``."""
 
-from __future__ import annotations
-
 import json
 import re
 import statistics

@@ -4,8 +4,6 @@ The replicas take turns on one pythia-14m with LoRA. Its head scores only the to
 a run several times cheaper, so the losses compare only with each other.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Counts the bytes that the operations of a training step read and write, as an uncompiled step on a GPU would."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from typing import Any
 from unittest import mock

@@ -3,8 +3,6 @@
 It also samples the CPU load, because one machine emulates all links.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Requires root, ``ip``, ``tc`` and ``iptables``. Names start with ``atb`` and the
 not collide. Each benchmark removes what a killed one left behind.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import json

@@ -1,7 +1,5 @@
 """Argument types for the benchmarks, which reject invalid values before any measurement starts."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 It runs in its own process and executes commands from :class:`~bench.support.common.Crew`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import cProfile
 import gc

@@ -3,8 +3,6 @@
 ``python -m bench.support.plain_lora MODEL CHATS EPOCHS QUESTION`` is the peer against which a trial is timed.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -4,8 +4,6 @@
 :class:`~atoll.protocol.libp2p.transport.HivemindTransport`, which adds framing and limits the bytes in flight.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

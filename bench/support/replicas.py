@@ -3,8 +3,6 @@
 Call overhead is most of the step of such a model, so eight stacked copies cost far less than eight learners.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Equal nodes are :class:`.replicas.Replicas`, whose plain mean takes the protocol
 faults are left to ``bench.volunteers.crowd`` and ``atoll compare``, which cost several times as much.
 """
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Iterator

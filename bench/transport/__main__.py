@@ -4,8 +4,6 @@ The table gives one stream's throughput by frame size, with the CPU time of this
 the two p2p daemons. It also gives the time to open a stream, and the cost of a node that only takes part in the DHT.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

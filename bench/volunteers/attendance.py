@@ -4,8 +4,6 @@ The exit code is 1 if a regular history misses a target, or if more than one in 
 deadline.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

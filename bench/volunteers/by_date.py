@@ -5,8 +5,6 @@ those of :mod:`.crowd`. The target is that the run which tunes itself ends by th
 loss of the run that nobody changes, in which the further volunteers stand by.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import statistics

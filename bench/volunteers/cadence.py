@@ -1,7 +1,5 @@
 """When a server that tunes its run looks at it, and when it may change it. Times are seconds from the run's start."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A transformer of 43,000 parameters trains with the real protocol and the setting
 a simulated fast network. A step takes virtual time in proportion to its batch.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import multiprocessing

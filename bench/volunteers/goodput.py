@@ -7,8 +7,6 @@ The shares of time are weighted by speed, and leave out the first and the last r
 step, which is part of the other kinds. The exit code is 1 if the two ledgers differ by more than five points.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

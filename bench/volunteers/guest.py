@@ -12,8 +12,6 @@
 Requires Linux, and for ``pause`` a C++ compiler.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

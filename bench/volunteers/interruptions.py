@@ -12,8 +12,6 @@ The shares cover the time in which a node runs and may train. A trainer needs a 
 counts as ``starting``. The exit code is 1 if the case ``interrupted`` merges less than 90 %.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import statistics

@@ -3,8 +3,6 @@
 The kinds of time and their rules are those of :mod:`tests.simulated.time_ledger`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from itertools import pairwise

@@ -5,8 +5,6 @@ organiser calls ``atoll run tune --yes`` until it has measured the run. The resu
 validation loss at which the worse one ends. The exit code is 1 if the tuned run is not 1.5 times as fast.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

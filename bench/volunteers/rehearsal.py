@@ -8,8 +8,6 @@ Afterwards, one process trains on as many tokens with the batch of all nodes tog
 ``--rates`` and ``--momenta``.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

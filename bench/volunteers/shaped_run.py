@@ -1,7 +1,5 @@
 """Runs ``atoll host`` and slowed nodes on shaped links, and records what the trainers and the chain did."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

@@ -1,7 +1,5 @@
 """Simulates the run of a record (see :mod:`.shaped_run`) with the same rules, speeds and links."""
 
-from __future__ import annotations
-
 from tests.churn.homes import Machines
 from tests.churn.manifests import shrunk
 from tests.churn.options import parse

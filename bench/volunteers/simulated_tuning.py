@@ -7,8 +7,6 @@ shares are those of the simulator's ledger, and cover the compute of all present
 The exit code is 1 if the predicted speed of a tuned run is off by more than 15 %.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

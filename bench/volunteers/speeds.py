@@ -4,8 +4,6 @@ Three nodes of an open run train on 127.0.0.1. At first, all their trainers are 
 runs freely, as if its card had been replaced. The gain in tokens per second is compared with that of ``atoll plan``.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Trains the small model of :mod:`.crowd` in a simulated run that ``atoll run tune`` steers to a date."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from typing import Any

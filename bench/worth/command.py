@@ -16,8 +16,6 @@ CPU, and resumes from its ``--json`` file. It needs a C++ compiler.
 The targets are 1.35 times the tokens of Muon for eight real nodes, and 2.2 times for 32 replicas.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Runs ``atoll host`` and real nodes on this machine."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Sequence

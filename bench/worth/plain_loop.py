@@ -3,8 +3,6 @@
 It has the nodes' model, initial weights and optimizers, so that the comparison shows only what a swarm costs.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The text of a comparison: shuffled pieces, of which some are held out from every trainer."""
 
-from __future__ import annotations
-
 import json
 import random
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Sets up a server's audits: what its observer can give to them, and what each start says."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass, replace
 

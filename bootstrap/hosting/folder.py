@@ -1,7 +1,5 @@
 """The state folder of ``atoll host``. It is a bootstrap peer's, with the manifest and the server's settings added."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

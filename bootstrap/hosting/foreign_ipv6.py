@@ -1,7 +1,5 @@
 """Warns of a public name whose IPv6 address is another machine's, as a router's dynamic DNS often registers it."""
 
-from __future__ import annotations
-
 import asyncio
 
 from atoll.node.reporting.command_warnings import print_warning

@@ -1,7 +1,5 @@
 """Tests, before a run is signed, that the router will forward a server's ports (``atoll host --upnp``)."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Mapping

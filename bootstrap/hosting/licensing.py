@@ -1,7 +1,5 @@
 """Keeps the licence of ``atoll host --license`` for the run's uploads and exports."""
 
-from __future__ import annotations
-
 import contextlib
 
 import msgspec

@@ -1,7 +1,5 @@
 """Finds the run that this machine hosts, for a command that is given no address."""
 
-from __future__ import annotations
-
 from atoll.protocol.base.errors import NetworkError
 from atoll.protocol.base.file_lock import is_locked
 from atoll.protocol.base.state_folder import LOCK_FILE

@@ -1,7 +1,5 @@
 """What a run needs from its server and from its volunteers, calculated from the model's shape."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

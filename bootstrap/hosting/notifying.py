@@ -1,7 +1,5 @@
 """Keeps the URLs of ``atoll host --notify`` in a private file, and implements ``--notify-test``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from atoll.bootstrap.monitor.alerts.messages import Message

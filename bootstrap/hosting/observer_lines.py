@@ -1,7 +1,5 @@
 """Picks what the organiser needs from the output of a server's observer, and marks the problems as the observer's."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

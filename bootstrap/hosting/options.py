@@ -4,8 +4,6 @@ A field has the name of its parameter, which is also its key in ``host.json``. N
 so that a remembered value applies, or else the default of the command that receives it. Paths are absolute strings.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Gives the prompts of ``atoll host`` to its observer. They stay in its folder, where ``atoll run`` replaces them."""
 
-from __future__ import annotations
-
 from atoll.protocol.base.state_folder import OBSERVER_FOLDER, folder_error
 from atoll.protocol.status.results.answers import ANSWERS_FILE, PROMPTS_FILE, write_prompts
 from atoll.protocol.watch.prompts import Prompt

@@ -1,7 +1,5 @@
 """Prepares ``atoll host --publish``, so that a missing token or a wrong name is found at the start."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 

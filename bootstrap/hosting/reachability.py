@@ -1,7 +1,5 @@
 """Checks that a server's ports are free, and that its public name leads to them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

@@ -1,7 +1,5 @@
 """Checks that a server's machine has room for its run, and chooses the settings that depend on that."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from atoll.node.reporting.command_warnings import print_warning

@@ -1,7 +1,5 @@
 """Copies a live run to a further server: ``atoll host --join``. Its bootstrap peer fetches the data and the state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Runs a server's bootstrap peer and its observer, each as the command that an organiser could start by hand."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

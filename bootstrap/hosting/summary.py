@@ -1,7 +1,5 @@
 """What ``atoll host`` tells the organiser: the page, the volunteers' commands, and what is left to do."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import shlex

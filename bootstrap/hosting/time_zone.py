@@ -1,7 +1,5 @@
 """Names this machine's time zone, so that stored hours mean the same in a service, a container or another shell."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -1,7 +1,5 @@
 """Predicts how long a run takes if all its nodes share this machine, as when the organiser tries it alone."""
 
-from __future__ import annotations
-
 import math
 import statistics
 import time

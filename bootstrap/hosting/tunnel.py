@@ -1,7 +1,5 @@
 """Hosting through an HTTPS tunnel or reverse proxy: reads its URL, and tests that it leads to this machine."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -4,8 +4,6 @@ Its arguments are the run's address, the owner's key, the server's folder, and a
 It prints an :class:`.upgrading.Result`.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Upgrades a hosted run of an earlier protocol, or tells the organiser how. :mod:`.upgrade_attempt` signs."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import Awaitable, Callable, Sequence

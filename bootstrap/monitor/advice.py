@@ -1,7 +1,5 @@
 """The advice and notes that ``atoll host`` leaves for the monitor, whose process cannot use the planner."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Combines the updates and the history into the view of a run that the API, the metrics and the loggers publish."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections import ChainMap, deque

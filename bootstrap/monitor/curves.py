@@ -1,7 +1,5 @@
 """The losses and named metrics of a run by outer step, in the database of its history."""
 
-from __future__ import annotations
-
 import sqlite3
 
 from atoll.protocol.status.series import METRIC, Point

@@ -1,7 +1,5 @@
 """Finds the permissions and tickets that a server's run still needs, and that expire soon or have just expired."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The history of a run in an SQLite file: phases, commits, losses, aborted rounds and each peer's contribution."""
 
-from __future__ import annotations
-
 import sqlite3
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence

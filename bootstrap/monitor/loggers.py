@@ -1,7 +1,5 @@
 """Writes the scalars of a run to TensorBoard and to Weights & Biases."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

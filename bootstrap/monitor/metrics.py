@@ -1,7 +1,5 @@
 """The Prometheus metrics of a run."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import get_args

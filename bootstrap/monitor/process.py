@@ -4,8 +4,6 @@ It reads the lines of :mod:`atoll.protocol.status.updates` from its channel, whi
 with notices. When the channel ends, it stores what it has and exits, so it never outlives the peer for long.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

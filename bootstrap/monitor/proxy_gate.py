@@ -4,8 +4,6 @@ Weights & Biases uploads from a program of its own, which repeats a refused pass
 therefore given a proxy on loopback, the gate, which adds the password and passes each connection on to the real one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

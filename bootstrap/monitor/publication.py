@@ -1,7 +1,5 @@
 """What an observer with ``--publish`` leaves in its state folder, for the page and for its own next start."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """Keeps a monitor's record of tokens, and the forecast from it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from atoll.protocol.base.errors import UsageError

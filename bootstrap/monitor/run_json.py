@@ -1,7 +1,5 @@
 """Gives a view the documented shape of ``/api/run`` (docs/reference/monitoring.md). Nothing is judged here."""
 
-from __future__ import annotations
-
 import re
 import statistics
 from collections import Counter

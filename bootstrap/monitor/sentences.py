@@ -1,7 +1,5 @@
 """The sentences about a run that only the page and the alerts show."""
 
-from __future__ import annotations
-
 import statistics
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """The stored total of the bytes that a server has moved for its run, over all its starts, and its limits on them."""
 
-from __future__ import annotations
-
 import contextlib
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Tells the page's visitors that a run has lost its nodes: who has left, why, and what to do."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 import msgspec

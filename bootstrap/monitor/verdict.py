@@ -1,7 +1,5 @@
 """Judges the loss of a run that has ended. The page, the terminal and the notification all show this one verdict."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Sequence

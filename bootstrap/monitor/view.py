@@ -1,7 +1,5 @@
 """What a monitor knows of a run beyond one look at it, and the conclusions that need this knowledge."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal

@@ -1,7 +1,5 @@
 """When each node last came and left, and when the run lacked nodes, in the database of the run's history."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The read-only web application: the page, the JSON API and ``/metrics`` (docs/reference/monitoring.md)."""
 
-from __future__ import annotations
-
 import hmac
 import re
 import time

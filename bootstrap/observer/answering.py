@@ -1,7 +1,5 @@
 """Lets an observer's model answer the organiser's prompts, for the page."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable

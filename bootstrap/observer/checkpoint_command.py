@@ -1,7 +1,5 @@
 """Implements ``--on-checkpoint``: runs the user's command on exports of the model, and logs its metrics."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The main process of an observer. It opens the session, starts the work and logs how that ends."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import closing
 from dataclasses import replace

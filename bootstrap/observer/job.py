@@ -1,7 +1,5 @@
 """Runs a job on exports of the observed model. Child processes keep its memory and its crashes out of the peer."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """An observer's work: it follows a run through its phases, evaluates the model and offers it to the jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

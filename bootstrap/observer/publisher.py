@@ -1,7 +1,5 @@
 """Implements ``--publish``: uploads the observed model to the Hub regularly, and at the end of the run."""
 
-from __future__ import annotations
-
 import json
 import time
 from dataclasses import dataclass

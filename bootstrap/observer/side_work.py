@@ -1,7 +1,5 @@
 """Work that an observer does beside the validation loss, and that must neither hold it up for long nor stop it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

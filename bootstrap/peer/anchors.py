@@ -4,8 +4,6 @@ A bootstrap peer has no commit chain, so it cannot tell which chains contain the
 its own peer record, and sends it to peers whose records show an older anchor or none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

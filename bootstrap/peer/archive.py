@@ -1,7 +1,5 @@
 """Sets up the archive of a bootstrap peer from its options and files."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time

@@ -1,7 +1,5 @@
 """Keeps the anchor of each chain of a run, for a bootstrap peer."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from atoll.protocol.base.event_log import EventLog

@@ -1,7 +1,5 @@
 """Keeps a bootstrap peer from serving data files that have changed since it verified them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Asks the members of a run's newest rounds whether it has diverged, so that the server can pause it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

@@ -4,8 +4,6 @@ A bootstrap peer does not train or vote. The run continues while it is down, and
 an archive (:mod:`atoll.protocol.archive`), it also follows the run and keeps its state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The run and the options with which a bootstrap peer starts, and their checks."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 

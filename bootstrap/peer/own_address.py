@@ -1,7 +1,5 @@
 """The run address that a bootstrap peer publishes for itself, which follows its router's outside address."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

@@ -1,7 +1,5 @@
 """Gives a restarted bootstrap peer the ports under which it was published."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What a bootstrap peer does in each phase of a run: it keeps its record, the anchors and the clock, or archives."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """The archive of a run: it follows the newest phase, and keeps and serves the history of all others."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable

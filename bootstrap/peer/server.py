@@ -1,7 +1,5 @@
 """What the duties of a running bootstrap peer share."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

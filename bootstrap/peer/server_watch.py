@@ -1,7 +1,5 @@
 """A server's part of the monitoring: it answers the commands and the other servers, and locks a private run's page."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from dataclasses import replace

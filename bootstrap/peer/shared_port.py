@@ -4,8 +4,6 @@ A request to upgrade to WebSocket goes to the p2p daemon, and any other to the m
 This runs in the bootstrap peer's process, because the monitor has a low priority and may be restarted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Registers the files that a bootstrap peer serves: those that the manifest pins and, on request, the data."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A server's timetable: the run's date and hours, and what the server may do to keep the date."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from atoll.protocol.rules.manifest import Manifest

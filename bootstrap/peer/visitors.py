@@ -4,8 +4,6 @@ Each proxy appends the address from which it was called to ``X-Forwarded-For``. 
 address is therefore the second from the end. Whatever stands before it, the visitor may have written itself.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import re

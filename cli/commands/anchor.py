@@ -1,7 +1,5 @@
 """``atoll anchor``: the owner of a run vouches for one of its commits, or lets an archive do so."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """The ``atoll bootstrap`` command."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from pathlib import Path

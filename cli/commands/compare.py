@@ -1,7 +1,5 @@
 """``atoll compare``: trains manifests side by side."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

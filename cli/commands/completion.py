@@ -3,8 +3,6 @@
 The script holds all commands and options, because starting Python for each Tab would take a second.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """The conversation that ``atoll generate --chat`` holds in a terminal."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 from collections.abc import Callable, Generator

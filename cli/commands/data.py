@@ -1,7 +1,5 @@
 """``atoll data``: inspect a data set before a run is made of it. Also the data options of the other commands."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

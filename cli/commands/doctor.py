@@ -1,7 +1,5 @@
 """``atoll doctor``: checks whether this machine can run a node."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Any
 

@@ -1,7 +1,5 @@
 """``atoll env``: adds packages to the Python environment that atoll runs in, and runs its programs."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sysconfig

@@ -1,7 +1,5 @@
 """``atoll evaluate``: scores an exported model with lm-evaluation-harness."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import importlib.util

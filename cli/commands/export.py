@@ -1,7 +1,5 @@
 """``atoll export``: writes a run's model in the format of transformers or peft."""
 
-from __future__ import annotations
-
 import contextlib
 import json as json_module
 import math

@@ -1,7 +1,5 @@
 """``atoll generate``: continues a prompt with a run's model, chats with it, or answers held-out questions."""
 
-from __future__ import annotations
-
 import os
 import sys
 from functools import partial

@@ -1,7 +1,5 @@
 """``atoll helper``: lends a server's link to a run's rounds."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Annotated
 

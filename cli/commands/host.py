@@ -1,7 +1,5 @@
 """``atoll host``: plans, signs and serves a run. :mod:`atoll.bootstrap.hosting` does the work."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from functools import partial
 from pathlib import Path

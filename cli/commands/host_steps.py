@@ -1,7 +1,5 @@
 """Parses and prints for ``atoll host``. It is apart from :mod:`.host`, because ``--help`` must not import all this."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """``atoll manifest``: shows, signs and checks a run's manifest. :mod:`.manifest_new` creates one."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any

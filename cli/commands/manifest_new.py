@@ -1,7 +1,5 @@
 """``atoll manifest new``: writes a draft manifest from command-line options."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """``atoll node``: joins a run and trains."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Annotated, Literal
 

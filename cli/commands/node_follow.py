@@ -1,7 +1,5 @@
 """``atoll node --follow``: turns the command line into one for each run. :mod:`..runtime.next_run` does the work."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 

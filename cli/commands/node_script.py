@@ -1,7 +1,5 @@
 """``atoll node ADDRESS -- COMMAND``: finds the command among the arguments, and checks that the options suit it."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """``atoll observe``: follows a run and evaluates its commits."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """``atoll pause`` and ``atoll resume``: take this machine back from its nodes, and lend it again."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``atoll plan``: predicts whether a run will work and how long it will take, and writes its manifest."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path

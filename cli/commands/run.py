@@ -1,7 +1,5 @@
 """``atoll run``: the owner changes, extends, pauses, stops or rewinds a live run or bans peers; anybody lists that."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """``atoll status``: shows a run's peers and progress, or one node's health."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 from typing import Annotated

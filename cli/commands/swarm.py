@@ -1,7 +1,5 @@
 """``atoll swarm``: runs a whole swarm on this machine."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """``atoll ticket``: the owner of a run issues, lists and revokes its tickets."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``atoll verify``: checks a run's history."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -4,8 +4,6 @@ Code that several commands share words its advice with the options of ``atoll ho
 may lack such an option, or take the same setting as ``TABLE.KEY=VALUE``.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any

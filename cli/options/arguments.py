@@ -1,7 +1,5 @@
 """Arguments and options that several commands share. Names that it imports and does not use are re-exported."""
 
-from __future__ import annotations
-
 import os
 import re
 from functools import partial

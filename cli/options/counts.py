@@ -1,7 +1,5 @@
 """Parses the options that take a number of tokens."""
 
-from __future__ import annotations
-
 import typer
 
 from atoll.protocol.base.units import as_count

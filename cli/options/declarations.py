@@ -1,7 +1,5 @@
 """Reads what a command declares about its options, for the lenient parser and for the help."""
 
-from __future__ import annotations
-
 import inspect
 from functools import cache
 from types import UnionType

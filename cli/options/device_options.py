@@ -1,7 +1,5 @@
 """The options that say how a node uses its device."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from atoll.protocol.base.errors import UsageError

@@ -5,8 +5,6 @@ for :data:`COMMON` options, and prefers those in the docstring's examples, then 
 have more, or the screen is full, it only names the later ones.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import shutil

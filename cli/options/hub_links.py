@@ -1,7 +1,5 @@
 """The callbacks with which the options for a model and for data accept a link to the Hugging Face Hub."""
 
-from __future__ import annotations
-
 from atoll.node.hub.links import data_source, model_name
 
 

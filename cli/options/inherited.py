@@ -1,7 +1,5 @@
 """Lets a command take the options of other commands without declaring them again."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
@@ -14,9 +12,9 @@ def inherit(command: Command, source: Command, without: Collection[str] = ()) ->
 
     An option that ``command`` declares itself is kept. ``ctx`` and the parameters in ``without`` are left out.
     """
-    declared = inspect.signature(command, eval_str=True).parameters
+    declared = inspect.signature(command).parameters
     parameters = {name: one for name, one in declared.items() if one.kind is not one.VAR_KEYWORD}
-    theirs = inspect.signature(source, eval_str=True).parameters
+    theirs = inspect.signature(source).parameters
     names = [name for name in theirs if name != "ctx" and name not in without]
     parameters |= {n: theirs[n].replace(kind=inspect.Parameter.KEYWORD_ONLY) for n in names if n not in parameters}
     command.__signature__ = inspect.Signature(list(parameters.values()))  # type: ignore[attr-defined]

@@ -5,8 +5,6 @@ declaration decides what is accepted: an integer may be written as ``1M``, ``1e6
 letter case, a ``PERCENT`` with a percent sign, an address in quotes, and ``SECONDS`` or ``GB`` with any unit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The options that choose a model, shared by ``atoll manifest new``, ``plan`` and ``swarm``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

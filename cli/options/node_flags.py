@@ -1,7 +1,5 @@
 """The values of the options of ``atoll node``, which ``atoll doctor`` takes too."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from pathlib import Path, PureWindowsPath

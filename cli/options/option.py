@@ -1,7 +1,5 @@
 """Declares command-line options, and holds those that the node's commands share with ``atoll bootstrap``."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any

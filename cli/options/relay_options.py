@@ -1,7 +1,5 @@
 """The options of ``atoll bootstrap`` for relaying and helping."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from atoll.cli.options.option import network_option

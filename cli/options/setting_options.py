@@ -5,8 +5,6 @@ So an option is declared with its key alone, :func:`describe` completes it when 
 :func:`atoll.organiser.drafts.from_flags.read_flags` checks its value.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Any
 

@@ -1,7 +1,5 @@
 """The options for pipeline stages."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from atoll.cli.options.option import option

@@ -1,7 +1,5 @@
 """Turns the values of options into JSON."""
 
-from __future__ import annotations
-
 import os
 from enum import Enum
 from pathlib import Path

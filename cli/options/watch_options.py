@@ -1,7 +1,5 @@
 """The monitoring options of ``node``, ``observe`` and ``swarm``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

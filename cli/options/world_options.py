@@ -1,7 +1,5 @@
 """The options of ``atoll node`` that make several GPUs or machines one peer."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """The part of ``atoll data show`` that needs a model: examples with their trained tokens, and the numbers of tokens."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

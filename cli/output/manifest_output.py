@@ -1,7 +1,5 @@
 """Prints what the commands that write or check a manifest have to say."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable
 from pathlib import Path

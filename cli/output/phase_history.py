@@ -1,7 +1,5 @@
 """The output of ``atoll run history``: a run's phases and announcements."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

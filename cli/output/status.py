@@ -1,7 +1,5 @@
 """The output of ``atoll status``: a run's peers from the DHT, or a local node's latest events."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

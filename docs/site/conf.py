@@ -3,8 +3,6 @@
 The pages are written for GitHub. What only Sphinx understands, the navigation and the API reference, is added here.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The arguments that :func:`atoll.join` and :func:`atoll.load` share."""
 
-from __future__ import annotations
-
 from rich.console import Console
 
 from atoll.node.reporting.console import ConsoleEcho, LogStyle

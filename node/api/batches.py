@@ -1,7 +1,5 @@
 """Hashes the first batches of a loop, which peers compare in :mod:`atoll.node.runtime.batch_check`."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Mapping
 from typing import Any

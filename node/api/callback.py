@@ -1,7 +1,5 @@
 """What the callbacks for transformers and for Lightning have in common."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import warnings

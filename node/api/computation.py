@@ -6,8 +6,6 @@ precision. The description comes from the types and attributes of the modules, a
 side has an activation that the other lacks in the same module, or both have a setting, with different values.
 """
 
-from __future__ import annotations
-
 import dis
 import functools
 import inspect
@@ -52,7 +50,7 @@ ENTRY_POINTS = ("forward", "training_step")
 
 _BY_SPELLING = {name.replace("_", ""): name for name in ACTIVATIONS} | {"swish": "silu"}
 _ENDS_OF_BRANCHES = ("JUMP_FORWARD", "JUMP_BACKWARD", "RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS")
-_UNKNOWN = object()
+_UNKNOWN = sentinel("_UNKNOWN")
 
 
 def describe(tensors: ModuleTensors) -> dict[str, Computation]:

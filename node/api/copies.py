@@ -1,7 +1,5 @@
 """Keeps a loop's own copies of the parameters, such as float32 master weights, in step with the run."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 

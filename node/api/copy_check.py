@@ -7,8 +7,6 @@ A load makes the weights jump. The check compares a sample of them before the lo
   are found in the optimizer's state instead, as tensors that resemble their parameters and have not made the jump.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import weakref

@@ -1,7 +1,5 @@
 """Remembers a finished run's weights, since a script or a trainer may replace them in the model."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """:class:`LightningCallback`, with which a Lightning ``Trainer`` takes part in a run."""
 
-from __future__ import annotations
-
 import importlib
 import math
 import sys

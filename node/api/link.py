@@ -3,8 +3,6 @@
 Everything here blocks, and uses no thread, event loop or signal handler, so it works wherever the user's code runs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

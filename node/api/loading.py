@@ -1,7 +1,5 @@
 """:func:`load`, which puts a run's newest weights into a model without joining the run."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 import torch

@@ -1,7 +1,5 @@
 """Averages the values of :meth:`.run.Run.log` over each outer step."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import SupportsFloat
 

@@ -1,7 +1,5 @@
 """Finds the differences between a user's model and the run's that averaging would not remove."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Reads a PyTorch learning-rate scheduler as a function of its step, without moving it."""
 
-from __future__ import annotations
-
 import bisect
 import copy
 import math

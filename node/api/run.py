@@ -1,7 +1,5 @@
 """:func:`join` and :class:`Run`, with which a user's training loop takes part in a run."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import math

@@ -1,7 +1,5 @@
 """The sampler that turns leased sample units into indices of a map-style data set."""
 
-from __future__ import annotations
-
 import itertools
 import warnings
 from collections import deque

@@ -1,7 +1,5 @@
 """Fits a trainer's learning-rate schedule to a run, and says when one does not fit."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Gives a trainer's data order and random numbers a seed of this peer's own."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Finds, reads and writes the tensors of a user's module, whether it is plain, compiled, replicated or sharded."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterable, Mapping

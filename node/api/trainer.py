@@ -1,7 +1,5 @@
 """:class:`TrainerCallback`, with which a ``transformers.Trainer`` takes part in a run."""
 
-from __future__ import annotations
-
 import inspect
 import warnings
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Moves weights between a user's module and the memory that is shared with the peer process."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from pathlib import Path

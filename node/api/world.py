@@ -1,7 +1,5 @@
 """The processes that together are one peer: a single process, or all ranks of ``torch.distributed``."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from datetime import timedelta

@@ -3,8 +3,6 @@
 A file written there would change the pinned data, and a key would reach everyone who is sent a copy of the folder.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A node's folder of downloaded and tokenised shards. Everything in it but the cursor can be made again."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Loads the sources that are held in memory as raw bytes: ``stdlib`` and ``text``."""
 
-from __future__ import annotations
-
 import os
 import platform
 import unicodedata

@@ -7,8 +7,6 @@ names, and the first ``HELD_OUT`` of them become the validation set. These bound
 cheap to score: about 160 kB and a few CPU seconds.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Downloads the files of a data set on the Hugging Face Hub."""
 
-from __future__ import annotations
-
 import fnmatch
 import re
 from pathlib import Path

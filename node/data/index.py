@@ -4,8 +4,6 @@ A manifest pins the index by its SHA-256. The index depends only on the files, t
 and the context, so a node that has the files can compute it again. See docs/spec/files.md.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from collections.abc import Iterator, Mapping, Sequence

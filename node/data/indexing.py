@@ -1,7 +1,5 @@
 """Gives a node the index of its run's data: the pinned one, or one that it computes from its own files."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Opens a run's data for a model."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 import weakref

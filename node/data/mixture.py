@@ -1,7 +1,5 @@
 """Maps the sample units of a run to those of its weighted sources. docs/spec/leases.md specifies the mapping."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The paths and Hub names that a user gives for data."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

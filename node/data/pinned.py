@@ -1,7 +1,5 @@
 """Finds the index that a run pins, and this machine's copy of its files."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Estimates from which a node decides how early to download and tokenise its data."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 

@@ -1,7 +1,5 @@
 """Tells whoever waits how far the reading of a data set has come."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """The data interface: the token sequences and the loss mask for sample units."""
 
-from __future__ import annotations
-
 from typing import NamedTuple, Protocol, Self
 
 import numpy as np

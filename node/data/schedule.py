@@ -7,8 +7,6 @@ that of :mod:`.mixing.interleaving`. All nodes compute the same mapping from the
 docs/spec/samples.md specifies it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 

@@ -7,8 +7,6 @@ examples. Rows that the index holds out come last. A stream that has any ends wi
 :data:`HELD_OUT_MAGIC`.
 """
 
-from __future__ import annotations
-
 import bisect
 import heapq
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Turns shards into token files, and token files into training batches."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

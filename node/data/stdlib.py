@@ -4,8 +4,6 @@ Tests, installed packages and generated build settings are left out. So are the 
 nearly duplicate each other and would make the validation set too easy.
 """
 
-from __future__ import annotations
-
 import os
 import sysconfig
 from pathlib import Path

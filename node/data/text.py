@@ -3,8 +3,6 @@
 Existing run ids depend on exactly which files this module takes, so its rules must not change.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection

@@ -6,8 +6,6 @@ text. Each epoch shifts the grid of windows. The mapping depends only on the see
 peers agree on it.
 """
 
-from __future__ import annotations
-
 import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray

@@ -5,8 +5,6 @@ most of what a fast node writes to its disk. The parts follow from the uncompres
 them, whatever their compressor makes of a block.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import struct

@@ -6,8 +6,6 @@ to prepare, and answers each line with a :class:`Reply`. It ends with its parent
 only fetches the shards of the parts that it is given.
 """
 
-from __future__ import annotations
-
 import os
 import queue
 import sys

@@ -1,7 +1,5 @@
 """Access to the Hugging Face Hub, or to the mirror in ``HF_ENDPOINT``, with errors that name the cause and the fix."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

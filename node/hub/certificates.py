@@ -1,7 +1,5 @@
 """The variables that replace the certificate authorities which this machine trusts, and advice about them."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import ssl

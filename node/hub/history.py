@@ -3,8 +3,6 @@
 Every release gives its commits the same form of title, so the proof needs no local record and survives a lost server.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import re

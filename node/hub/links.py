@@ -1,7 +1,5 @@
 """Turns the link to a page of the Hub, as a user copies it from the browser, into the name that atoll uses."""
 
-from __future__ import annotations
-
 import re
 from urllib.parse import unquote
 

@@ -4,8 +4,6 @@ The token of a browser login expires, and the Hub's client renews it only in its
 renewed, and it hides every later login.
 """
 
-from __future__ import annotations
-
 import configparser
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Makes an HTTP client keep the limit on failed logins at a proxy (:mod:`atoll.protocol.base.proxy_login`)."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 from typing import Any

@@ -1,7 +1,5 @@
 """The proxy variables of the environment, such as ``ALL_PROXY``, which apply to requests to the Hub."""
 
-from __future__ import annotations
-
 import os
 
 from atoll.installation import pip_install

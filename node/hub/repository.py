@@ -3,8 +3,6 @@
 The functions raise like :func:`.writing.writing`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Collection, Iterator

@@ -1,7 +1,5 @@
 """Adapts the HTTP client that all calls of ``huggingface_hub`` share."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Write access to the Hub, with errors that tell a full quota from a bad login and pass on the Hub's words."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator

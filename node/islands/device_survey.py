@@ -4,8 +4,6 @@
 results of that device's self-test, and with ``--time`` and devices, their speeds.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import shutil

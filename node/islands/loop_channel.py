@@ -7,8 +7,6 @@ Weights travel through shared memory, which belongs to the peer process from a r
 and to the loop otherwise. The loop also publishes its totals in that memory's counters after every step.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

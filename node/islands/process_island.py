@@ -4,8 +4,6 @@ The child can crash, run out of memory or hang without taking the peer down. :mo
 :mod:`.trainer.leases` holds what the next child needs to continue. The parent process never imports torch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -13,8 +13,6 @@ parent writes only between two children. Each write fills the unused one of two 
 parent can therefore read a consistent set at any time, even if the child is stopped or killed during a write.
 """
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import os
@@ -293,4 +291,4 @@ def available() -> float:
     return available_memory()
 
 
-_INTEGER = [field.type == "int" for field in fields(Counters)]
+_INTEGER = [field.type is int for field in fields(Counters)]

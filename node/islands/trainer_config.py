@@ -1,7 +1,6 @@
 """The configuration of a trainer, from which a whole model and a stage start their child."""
 
-from __future__ import annotations
-
+import annotationlib
 import functools
 import inspect
 from collections.abc import Callable
@@ -119,7 +118,8 @@ def takes_config[**P, R](
         def spelled_out(owner: Any, /, *arguments: P.args, **options: P.kwargs) -> R:
             return method(owner, make(*arguments, **options))
 
-        own = inspect.signature(method)
+        # The method's own class does not exist yet.
+        own = inspect.signature(method, annotation_format=annotationlib.Format.FORWARDREF)
         parameters = [next(iter(own.parameters.values())), *inspect.signature(make).parameters.values()]
         vars(spelled_out)["__signature__"] = own.replace(parameters=parameters)
         return spelled_out

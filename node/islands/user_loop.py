@@ -10,8 +10,6 @@ Because only changes cross over, the local weights stay in float32 and the round
 pseudo-gradient.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Reads a run's audits for ``atoll run``: who audits, what it has found, and whom it has named."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Notes where the HTTP client connects, so that an error can name the party that has failed."""
 
-from __future__ import annotations
-
 import ipaddress
 from dataclasses import dataclass
 from typing import Any

@@ -3,8 +3,6 @@
 They are kept in a file, so that they reach the processes that a node starts, and later starts without the URL.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from pathlib import Path

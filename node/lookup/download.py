@@ -1,7 +1,5 @@
 """Downloads a small answer from an untrusted web server, within a limited time."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import socket

@@ -1,7 +1,5 @@
 """The runs through which a node with ``--follow`` has come at one page, and whether it may go on to another."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

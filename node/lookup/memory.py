@@ -1,7 +1,5 @@
 """The run that a peer has found at a page. Each page has a file with the address, which ``@FILE`` can read too."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

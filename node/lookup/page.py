@@ -1,7 +1,5 @@
 """Asks a run's web page for the run's address. The answer is only parsed, so it can name no file and no other page."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import time

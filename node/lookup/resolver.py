@@ -1,7 +1,5 @@
 """Decides which run a URL means, from what its page shows now and what a peer has found there before."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import time

@@ -1,7 +1,5 @@
 """Reads the state of a run from its DHT, without taking part in the run."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -1,7 +1,5 @@
 """The state of a run at one moment, as :mod:`.run_client` reads it and ``atoll status`` shows it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Measures a live run for ``atoll status``, ``atoll plan ADDRESS`` and ``atoll run tune``."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace

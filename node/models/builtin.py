@@ -1,7 +1,5 @@
 """The built-in transformer as a :class:`.spec.ModelSpec`. It is exported as a Llama or a Qwen3."""
 
-from __future__ import annotations
-
 from functools import cached_property
 from itertools import islice
 from pathlib import Path

@@ -3,8 +3,6 @@
 This concerns only weights that a run's peers serve, such as those of ``--init-from``. The Hub's models stay.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

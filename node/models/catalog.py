@@ -1,7 +1,5 @@
 """Selects the :class:`.spec.ModelSpec` for a ``[model]`` table."""
 
-from __future__ import annotations
-
 from atoll.protocol.base.errors import AtollError
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.rules.manifest import Manifest

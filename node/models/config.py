@@ -6,8 +6,6 @@ so the command line can validate a manifest quickly. A manifest may name a prese
 a later version. Fields that protocol version 1 lacks default to None and are then left out.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from functools import cache

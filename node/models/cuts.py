@@ -1,7 +1,5 @@
 """Chooses where to cut a model into pipeline stages. This module needs only the sizes of the layers."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The ``[data]`` table of a manifest."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

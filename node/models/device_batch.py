@@ -1,7 +1,5 @@
 """The inputs and the targets of one forward pass, as tensors on a device."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import torch

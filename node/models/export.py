@@ -5,8 +5,6 @@ converts them for transformers. A peer restarts from the protocol's own store (:
 instead.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -1,7 +1,5 @@
 """Finds the weight of the balancing loss in a mixture of experts. This module does not import torch."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

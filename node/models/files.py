@@ -6,8 +6,6 @@ hashes, wherever they came from: the Hub, a local folder or a peer. Libraries re
 weights of a pipeline stage are files of single layers (:mod:`.layer_files`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

@@ -4,8 +4,6 @@ They are a tested list, because the answer is signed into the manifest. A probe 
 hybrid model whose test layers happen to be attention.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

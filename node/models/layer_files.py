@@ -6,8 +6,6 @@ only hashes it, and a node, which assembles it from byte ranges on the Hub, arri
 The Hub's own hashes cover whole files, so they could not verify those ranges.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -5,8 +5,6 @@ cross-entropy has three forms, which differ by rounding. The plain one takes all
 those of a few tokens at a time. The fused one replaces the arithmetic of either while the model is compiled.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol

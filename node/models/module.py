@@ -1,7 +1,5 @@
 """The :class:`.spec.ModelSpec` of a user's own ``torch.nn.Module``, of which atoll knows only the tensors."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from functools import cached_property

@@ -1,7 +1,5 @@
 """The ``[model]`` table of a run that trains a user's own ``torch.nn.Module``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, ClassVar, Literal
 

@@ -1,7 +1,5 @@
 """What training, evaluation and generation need from a model on a device."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 

@@ -4,8 +4,6 @@ The daemon runs this in a short-lived process, so that it never holds torch and 
 ``TABLE`` is the ``[model]`` table as JSON.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 

@@ -4,8 +4,6 @@ A name such as ``60m`` is the parameter count with a byte vocabulary. ``demo`` a
 with ``bench/learning_sweep.py`` (see bench/figures.md).
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 DEFAULT_PRESET = "demo"

@@ -4,8 +4,6 @@ On a CPU, torch composes it of a dozen passes over the tensor, which slows a sma
 a fused kernel there, and its backward pass differs by one term.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -3,8 +3,6 @@
 To add a family of models, implement :class:`ModelSpec` and select it in :func:`.catalog.spec_of`.
 """
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Sequence

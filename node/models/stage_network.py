@@ -1,7 +1,5 @@
 """The torch modules of pipeline stages. A stage maps tokens or hidden states to hidden states or logits."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 

@@ -4,8 +4,6 @@
 describes that stage alone. Otherwise it describes the whole model, whose flat vector is the stages' vectors in order.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from functools import cached_property, partial

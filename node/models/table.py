@@ -1,7 +1,5 @@
 """The base class of the manifest tables that the node interprets."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

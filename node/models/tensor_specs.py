@@ -1,7 +1,5 @@
 """The names, shapes and initial distributions of the built-in model's tensors. This module does not import torch."""
 
-from __future__ import annotations
-
 import math
 
 from atoll.protocol.diloco.initial_weights import TensorSpec, elements

@@ -11,8 +11,6 @@ All parameters are views into one flat float32 vector, in the order of :func:`.t
 that vector, and freezing an island on a CPU copies nothing.
 """
 
-from __future__ import annotations
-
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn

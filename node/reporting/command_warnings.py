@@ -1,7 +1,5 @@
 """Prints a command's warnings, and remembers them, so that its JSON has the same ones as its text."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

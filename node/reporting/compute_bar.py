@@ -1,7 +1,5 @@
 """Draws where the volunteers' compute goes as one bar of text."""
 
-from __future__ import annotations
-
 from itertools import accumulate
 
 from rich.text import Text

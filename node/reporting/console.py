@@ -3,8 +3,6 @@
 This module decides which events get a line, and :mod:`.wording` words them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Decides from a node's progress, or from an observer's evaluations, whether training has diverged."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Describes each of a peer's events in one line for its user."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Sequence
 from itertools import zip_longest

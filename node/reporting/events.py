@@ -101,8 +101,6 @@ unknown events and fields, because newer nodes may write more.
                 last_phase (the number of the phase in which the peer has ended; missing after an error).
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Collection, Iterator

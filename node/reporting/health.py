@@ -1,7 +1,5 @@
 """The health check of a local node, which reads only the node's event log."""
 
-from __future__ import annotations
-
 import json
 import time
 from itertools import islice

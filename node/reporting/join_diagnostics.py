@@ -1,7 +1,5 @@
 """Reports within seconds why no peer of the run answers, because the wait itself can last a minute."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING

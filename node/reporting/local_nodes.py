@@ -1,7 +1,5 @@
 """Finds the nodes of this machine, for the commands that are given no state folder."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from atoll.protocol.base.event_log import EVENT_FILE

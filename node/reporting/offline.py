@@ -1,7 +1,5 @@
 """Tells a node that has lost the network or its relay from one that only waits for other peers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 from atoll.protocol.wire.address import Multiaddr

@@ -4,8 +4,6 @@ The engine names the member whose link would set the pace at the stated rates. T
 or a small model lowers them too. So a name is passed on only if this node has really paused, and there is a link.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Mapping
 

@@ -4,8 +4,6 @@ The node follows no commits, so it judges by the manifest and the peers' records
 which cut it at :data:`atoll.protocol.watch.messages.MAX_REASON` characters.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable, Iterable
 

@@ -1,7 +1,5 @@
 """Renders a table as plain text, for output that is not styled."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from rich.console import Console

@@ -1,7 +1,5 @@
 """Extensions of rich for terminals that are narrow or get closed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

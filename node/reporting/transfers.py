@@ -1,7 +1,5 @@
 """Follows a node's downloads and its link, and decides which of their events are worth a console line."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from typing import Any

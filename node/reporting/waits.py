@@ -1,7 +1,5 @@
 """Knows from a node's events what it is waiting for, and decides when its terminal says so."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Connects the events of a node or an observer to the monitoring of :mod:`atoll.protocol.watch`."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path

@@ -4,8 +4,6 @@ On the protocol ``batches/1``, a peer sends one frame with the concatenated hash
 again with the sender's id, so that no peer can pass on another's as its own. The result is only ever a warning.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Picks the outer steps at which something happens every so many of them."""
 
-from __future__ import annotations
-
 
 class Cadence:
     """Follows the outer steps of one chain. Asking about the same step again gives the same answer."""

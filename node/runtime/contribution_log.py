@@ -14,8 +14,6 @@ Each record is written with one system call, so a killed process has recorded ev
 not synced, so a power cut can lose records. Only the files of the last N rosters are retained.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import struct

@@ -1,7 +1,5 @@
 """Finds out who has contributed to a run, for its model card."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace

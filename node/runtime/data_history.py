@@ -1,7 +1,5 @@
 """Finds the data that a run's weights were trained on up to their own outer step, for exports and model cards."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping
 from dataclasses import replace

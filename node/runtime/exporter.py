@@ -1,7 +1,5 @@
 """Exports the global weights of a running node to its ``checkpoints/`` folder."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine

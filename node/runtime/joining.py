@@ -1,7 +1,5 @@
 """Resolves where a peer joins, listens and keeps its state, for the command line and the Python API."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING

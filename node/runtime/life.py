@@ -3,8 +3,6 @@
 An observer and an export use the same loop (docs/dev/architecture.md, A node's life).
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

@@ -1,7 +1,5 @@
 """Starts and ends the training script of ``atoll node ADDRESS -- COMMAND``, and serves its ``atoll.join``."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

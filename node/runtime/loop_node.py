@@ -4,8 +4,6 @@ The node runs the peer, and the script's ``atoll.join`` connects to it. To rest,
 that frees the script's GPU. If the script fails, that is an obstacle, so :func:`.life.run_node_loop` starts it again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -5,8 +5,6 @@ its island is a :class:`~atoll.node.islands.user_loop.LoopIsland`. A separate pr
 while the loop holds the interpreter lock or is stopped in a debugger. It never imports torch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -4,8 +4,6 @@ It runs in the process that ``atoll.join`` starts (:mod:`.loop_peer`), or in the
 (:mod:`.loop_node`). It never imports torch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

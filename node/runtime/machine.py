@@ -1,7 +1,5 @@
 """Chooses the devices on which a node trains, and checks that its machine can hold the run."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Follows all chains of a run without training, and delivers the whole model at each outer step that they share."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

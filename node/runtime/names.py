@@ -1,7 +1,5 @@
 """Derives a node's default public name from its peer id. The host name would reveal more than the run needs."""
 
-from __future__ import annotations
-
 from blake3 import blake3
 
 _FIRST = (

@@ -1,7 +1,5 @@
 """Opens the session of ``atoll node`` with its monitoring, and reports how that session ends."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, suppress

@@ -3,8 +3,6 @@
 A volunteer who has exited rarely comes back, and hears of no change to the run. docs/reference/node.md lists the cases.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """The options that the command line passes to a node or an observer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum

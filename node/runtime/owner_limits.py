@@ -3,8 +3,6 @@
 They are ``atoll pause``, ``--hours``, ``--max-traffic``, ``--give-way`` and ``--pause-for``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

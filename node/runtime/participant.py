@@ -1,7 +1,5 @@
 """The interface that the main loop in :mod:`.life` drives, and the states of that loop."""
 
-from __future__ import annotations
-
 import contextlib
 from abc import ABC, abstractmethod
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """The base of the nodes that train: they pause when the machine's owner needs it, and retry after obstacles."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """Builds and runs the engine's :class:`Peer`, with its event log, its exports and its background tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

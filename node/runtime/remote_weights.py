@@ -1,7 +1,5 @@
 """Downloads the current global weights of a running run, as a peer that does not train."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Ends a node that was removed from its run or has lost its admission, whatever it is doing."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

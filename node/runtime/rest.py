@@ -1,7 +1,5 @@
 """Pauses one node while the run goes on, which is called a rest: it frees its device and leaves the rounds."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Follows a server to a new address, which the run's page shows."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

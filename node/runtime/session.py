@@ -1,7 +1,5 @@
 """What a process has open for one run: its state folder, identity, network, manifest and store."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

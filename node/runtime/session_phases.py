@@ -1,7 +1,5 @@
 """Switches a session to the next phase when the organiser changes, pauses or stops the run."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

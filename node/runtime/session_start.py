@@ -1,7 +1,5 @@
 """Starts the session of a node or an observer: it locks the folder, connects, joins the run and opens the store."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib

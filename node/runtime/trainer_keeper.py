@@ -1,7 +1,5 @@
 """Keeps a node's trainer, or at least its optimizer's state, and its data from one phase of a run to the next."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A node that trains: it checks the machine, opens the store and the data, starts the trainer and runs the peer."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -1,7 +1,5 @@
 """``atoll node`` on a further machine of ``--nnodes``, which runs only ranks. Machine 0 runs the peer."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The memory and the arithmetic of an auditor's spot check, calculated from the model's shape."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Decides how a run fits a device. ``atoll doctor``, ``atoll plan`` and every trainer call :func:`choose_fit`."""
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from dataclasses import dataclass, field, replace

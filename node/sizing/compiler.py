@@ -1,7 +1,5 @@
 """Divides a card's memory between a trainer and the process that compiles its model meanwhile."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import NamedTuple

@@ -5,8 +5,6 @@ transformers' Llama, Qwen, Gemma and GPT-2, and are an estimate for other archit
 compares them with a count.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import astuple, dataclass, replace
 from typing import Literal

@@ -4,8 +4,6 @@ N is the number of trained parameters. The vectors and files are counted exactly
 ``bench/offload.py`` compares the total with real nodes on a CPU.
 """
 
-from __future__ import annotations
-
 from dataclasses import astuple, dataclass, replace
 
 from atoll.protocol.averaging.aggregators import HELD_BYTES, WINDOW

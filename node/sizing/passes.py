@@ -1,7 +1,5 @@
 """Divides sequences of unequal length into forward passes that compute little padding."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The sizes of a model that determine its memory, from a manifest, a model, a preset or a parameter count."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Estimates a step's duration on one device or sharded over several, and the host's part in it."""
 
-from __future__ import annotations
-
 from atoll.protocol.rules.inner_optimizers import inner_optimizer
 
 from .device import Settings

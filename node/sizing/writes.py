@@ -4,8 +4,6 @@ Scratch files count in full, although Linux never writes one that is deleted wit
 ``bench/disk_writes.py`` compares the total with real nodes on a CPU.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import astuple, dataclass, replace
 

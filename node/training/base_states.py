@@ -4,8 +4,6 @@ It keeps hidden states, because whole distributions would take gigabytes, and th
 the loss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """Activation checkpointing and compilation, applied to each transformer block of any model."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import warnings

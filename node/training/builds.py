@@ -1,7 +1,5 @@
 """What the NVIDIA driver reports, and which build of torch suits it. This module does not import torch."""
 
-from __future__ import annotations
-
 import subprocess
 from typing import NamedTuple
 

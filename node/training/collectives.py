@@ -1,7 +1,5 @@
 """Communication between the ranks of a sharded trainer. It carries only tensors and typed MessagePack."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

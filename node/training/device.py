@@ -3,8 +3,6 @@
 A ROCm build of torch presents AMD cards as ``cuda`` devices, so both vendors take the same path.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -1,7 +1,5 @@
 """A model and its optimizer on a device: the part of training that whole models and pipeline stages share."""
 
-from __future__ import annotations
-
 import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator

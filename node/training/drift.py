@@ -1,7 +1,5 @@
 """The drift of a fine-tuned chat model: its KL divergence from its base, on conversations that no run trains on."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Validation loss of a parameter vector on the whole held-out set, at fixed windows, and its drift from the base."""
 
-from __future__ import annotations
-
 from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING
 

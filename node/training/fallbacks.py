@@ -4,8 +4,6 @@ A single device changes its settings between two attempts at a step. Ranks canno
 collective when one fails, so the supervisor starts them again with these.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 OVERFLOWS_UNSCALED = "the model overflows in float16 even without loss scaling"

@@ -1,7 +1,5 @@
 """Applies :func:`atoll.node.sizing.choice.choose_fit` to a real device."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import cast
 

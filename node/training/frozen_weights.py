@@ -1,7 +1,5 @@
 """Changes the type of a model's frozen weights on its device, when training must leave float16."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

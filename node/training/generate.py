@@ -1,7 +1,5 @@
 """Generates text from a checkpoint."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Generator, Sequence
 from contextlib import closing
 from functools import cached_property

@@ -1,7 +1,5 @@
 """One network on a device, which an observer's evaluations and its audits use in turn."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

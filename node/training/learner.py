@@ -3,8 +3,6 @@
 The trainer child, the hyperparameter sweep and the data-parallel baseline all use this module.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

@@ -1,7 +1,5 @@
 """Dynamic loss scaling, which keeps float16 gradients from underflowing (arXiv:1710.03740)."""
 
-from __future__ import annotations
-
 INITIAL = 2.0**16
 LARGEST = 2.0**24
 BACKOFF = 4.0

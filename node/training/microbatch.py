@@ -1,7 +1,5 @@
 """The size of a forward pass, which memory limits and which the fixed cost of a pass calls for."""
 
-from __future__ import annotations
-
 import math
 
 FIRST_TRY = 600.0

@@ -4,8 +4,6 @@ The counts come from the training bytes, and the score from the same bytes that 
 interpolation with shorter contexts keeps the loss finite for unseen contexts.
 """
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

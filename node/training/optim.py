@@ -4,8 +4,6 @@ Each peer keeps its own optimizer state across rounds, and only the weights are 
 learning rate follows the progress of the whole run, so a peer that joins late uses the same rate as the others.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ AdamW's comes from bitsandbytes, which is installed by default only on Linux. It
 parameter. It is designed for CUDA and works slowly on a CPU. Muon's momentum needs no library, and saves 3 bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

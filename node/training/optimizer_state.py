@@ -4,8 +4,6 @@ A trainer ends when its run is paused, or when a new phase needs its memory arra
 sequence of *parts*, each preceded by its length. It lives only as long as the node's process.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import deque
 from collections.abc import Iterable, Iterator

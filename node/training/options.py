@@ -1,7 +1,5 @@
 """A machine's devices, and a node's own choices about them. This module does not import torch."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 from dataclasses import dataclass

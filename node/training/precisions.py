@@ -3,8 +3,6 @@
 This module does not import torch, so that a node can calculate its memory before it starts a trainer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

@@ -7,8 +7,6 @@ and not to every gradient. Of a gradient, only a *sketch* is whitened: a few of 
 for its length and for its similarity to other gradients.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Takes questions with their reference answers from a run's validation data."""
 
-from __future__ import annotations
-
 import itertools
 import tempfile
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Finds AMD's GPUs without torch, whose default build does not see them, and says what each one needs."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -3,8 +3,6 @@
 :mod:`.base_states` keeps what they are compared with, and :func:`atoll.node.models.loss.mixed_losses` is the loss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import chain, islice
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The learning-rate schedule, and how it continues from one phase of a run to the next. It does not need torch."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import cache

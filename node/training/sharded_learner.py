@@ -4,8 +4,6 @@ Only rank 0 has the samples and the host's vectors, and only its methods are cal
 on which the other ranks call the same method from :meth:`ShardedLearner.follow`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections import deque

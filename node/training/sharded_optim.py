@@ -1,7 +1,5 @@
 """The inner optimizer on shards. AdamW works element by element, so only clipping and Muon need the other ranks."""
 
-from __future__ import annotations
-
 import math
 from pkgutil import resolve_name
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Shards a model with FSDP2, and moves its shards to and from the flat vector that rank 0 has on its host."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, cast

@@ -4,8 +4,6 @@ A card's compute capability does not tell. A GTX 1660 has that of an RTX 2060, b
 CPU's instructions, because a narrow model may lose more by rounding its operands than its products gain.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterable

@@ -10,8 +10,6 @@ Gradients cross a cut at their true size. A stage in float16 multiplies them by 
 divides them as they leave, so its neighbours may compute in any precision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Works out which runs are still missing, and summarises the finished runs row by row."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The ``atoll compare`` command: makes the missing runs, then prints and writes the report."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

@@ -1,7 +1,5 @@
 """Turns a row and a seed into one run: its length, and the key under which its result is stored."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

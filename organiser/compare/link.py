@@ -1,7 +1,5 @@
 """Estimates a simulated run's wall time on a link with a given bandwidth and latency."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

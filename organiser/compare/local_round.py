@@ -1,7 +1,5 @@
 """Runs the protocol's reducer on contributions that are already in memory, and builds the commit for its result."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Plots the loss against tokens, bytes sent and simulated wall time."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

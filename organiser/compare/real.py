@@ -4,8 +4,6 @@ This module does not steer the training. It starts the nodes, reads their event 
 after they have exited.
 """
 
-from __future__ import annotations
-
 import resource
 import signal
 import statistics

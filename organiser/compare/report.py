@@ -1,7 +1,5 @@
 """Formats a comparison as a terminal table, as Markdown and as JSON."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Stores finished runs in ``results.jsonl``, one per line, so that an interrupted comparison can resume."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.metadata
 import json

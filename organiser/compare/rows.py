@@ -1,7 +1,5 @@
 """The rows of a comparison: a manifest, a scenario, and the reference row to compare with."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Runs jobs in worker processes, several at a time, and shows their progress."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The conditions of a run that a manifest does not describe: the peers and their speeds."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Annotated, Any, Final, Literal, Self
 

@@ -3,8 +3,6 @@
 This module holds counters and no tensors. :class:`.simulate.Simulation` adds training.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from atoll.organiser.drafts.tables import Tables

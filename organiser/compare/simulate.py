@@ -5,8 +5,6 @@ commits with the protocol's :class:`~atoll.protocol.averaging.replica.Replica`. 
 averages (:mod:`.local_round`). Only time is simulated (:mod:`.scheduler`).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass

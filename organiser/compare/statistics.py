@@ -9,8 +9,6 @@ setting: from 3 seeds up to 5, 10, 20 and 50, with margins of 0.25 to 10 standar
 intervals contain the true value, and at most 2.3 % lie below it. With a margin of 0 the figures are 95.0 % and 2.4 %.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

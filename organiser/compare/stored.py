@@ -3,8 +3,6 @@
 Keys differ between versions, so a run is recognised by the manifest, scenario and seed in its record.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Reads and validates study files, which list the rows of a comparison (docs/reference/compare.md)."""
 
-from __future__ import annotations
-
 import codecs
 import tomllib
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Refuses manifests with models or data sources that ``atoll compare`` cannot train."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

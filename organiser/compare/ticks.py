@@ -4,8 +4,6 @@ In one tick, a peer of speed 1 trains on ``inner.batch`` sequences. That is one 
 batch (docs/spec/protocol.md, The batch). Simulated peers know each other's speeds from the start.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ The process is trained to the end on several budgets, each with its own sweep an
 one long run would flatter the swarm, because its rate has not decayed at the earlier points.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

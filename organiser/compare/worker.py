@@ -6,8 +6,6 @@ values became too large to encode or evaluate. That line also has the ``code`` h
 code that the worker ran.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import sys

@@ -1,7 +1,5 @@
 """Completes an index: what it holds out, and the sequences that its examples fill, each of which is one sample unit."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import tempfile

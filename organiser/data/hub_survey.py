@@ -1,7 +1,5 @@
 """Builds the index of a data set on the Hugging Face Hub from its listing."""
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Sequence

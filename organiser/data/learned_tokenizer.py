@@ -8,8 +8,6 @@ A password or a signature that is repeated a million times has one neighbour, an
 letters never merge with punctuation, so no token holds a number or an address.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

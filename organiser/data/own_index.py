@@ -1,7 +1,5 @@
 """Prepares and indexes data on a node. This is the only part of the organiser's tools that a node may call."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Chooses the source for a run's data, pins it, and publishes its file list."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

@@ -3,8 +3,6 @@
 A whole survey is reused if its settings are the same. Otherwise, as with another packing, its tokens are.
 """
 
-from __future__ import annotations
-
 import contextlib
 import zlib
 from collections.abc import Callable, Hashable, Iterator

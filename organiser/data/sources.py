@@ -1,7 +1,5 @@
 """Builds one index from several sources: weighted ones, several Hub data sets, or Hub data sets and local files."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ Many files with one example each count as the rows of one table, so some of thos
 Signing makes the choice and records it in the index, so nodes only look up digests. docs/spec/samples.md specifies it.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Builds the index of local data from its prepared files, and describes it."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Finds out whether data has been tokenised already, without reading all of it."""
 
-from __future__ import annotations
-
 from atoll.node.data.formats.documents import format_of
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.sync.file_list import split_paths

@@ -1,7 +1,5 @@
 """Predicts what the data costs a node, and mixes only so much that it downloads little more than it trains on."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

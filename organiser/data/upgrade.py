@@ -4,8 +4,6 @@ The files are never chosen again. A folder may have gained private files since i
 give another text. So the stored index says which files there are, what each is used for, and which source it is from.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

@@ -3,8 +3,6 @@
 To a signed manifest, a link is one ticket among others. Only a command line and a draft say ``link``.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Fits the default context of a new run to its examples, and refuses a context that fits none of them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

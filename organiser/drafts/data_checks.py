@@ -1,7 +1,5 @@
 """What an organiser is told about the data of a run: its epochs, and what is left out."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

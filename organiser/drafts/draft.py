@@ -1,7 +1,5 @@
 """The settings of a run before they are signed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Turns the draft of a command line into a manifest. Its model and data are only named, and become tables here."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """The size of a data set of examples, such as conversations, by which a fine-tuning run is sized."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 

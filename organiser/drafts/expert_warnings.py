@@ -1,7 +1,5 @@
 """Says what a run does not do for the experts of a mixture: balance them, or train them with Muon."""
 
-from __future__ import annotations
-
 import math
 import re
 

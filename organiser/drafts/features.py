@@ -1,7 +1,5 @@
 """The defaults that turn on the features of new runs, such as robust merging and a budget in tokens."""
 
-from __future__ import annotations
-
 from atoll.protocol.rules.field_marks import NewRuns, marked
 from atoll.protocol.rules.manifest import Manifest
 

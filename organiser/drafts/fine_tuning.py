@@ -3,8 +3,6 @@
 These rules need the counted data, and may change how it is packed, so they come before the other defaults.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

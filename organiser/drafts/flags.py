@@ -3,8 +3,6 @@
 These tables are complete: any other field is set with ``--set``. The command line imports this module at its start.
 """
 
-from __future__ import annotations
-
 MODEL_FLAGS = {
     "preset": "model.preset",
     "model": "model.name",

@@ -3,8 +3,6 @@
 Both become values by key before anything is derived from them, so a setting has the same effect in either form.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Iterable, Mapping

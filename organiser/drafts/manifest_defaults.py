@@ -5,8 +5,6 @@ A draft goes one way. :meth:`.Draft.from_tables` checks its values, :func:`pinne
 the rest.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import threading

@@ -3,8 +3,6 @@
 :mod:`.manifest_defaults` computes those fields, and :mod:`.manifest_verify` checks them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Collection, Iterator, Mapping

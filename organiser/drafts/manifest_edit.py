@@ -1,7 +1,5 @@
 """Writes signed values back into a manifest file, keeping its author's comments and order."""
 
-from __future__ import annotations
-
 import errno
 import re
 from pathlib import Path

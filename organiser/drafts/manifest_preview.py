@@ -1,7 +1,5 @@
 """Shows a draft without the slow work of signing: computing initial weights, reading data or downloading a model."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Checks a manifest against its model and its data, which the protocol's own validation cannot do."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from atoll.node.data.corpus import load

@@ -1,7 +1,5 @@
 """Turns the model options of ``atoll manifest new`` and ``atoll swarm`` into a ``[model]`` table."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

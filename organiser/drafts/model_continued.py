@@ -1,7 +1,5 @@
 """The training settings that a new run takes over from the run whose weights ``--init-from`` names."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Mapping

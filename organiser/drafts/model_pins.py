@@ -4,8 +4,6 @@ This is the only place where a path in ``[model]`` is read, and it runs on the o
 come first, so that a mistake is reported before the weights are downloaded.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

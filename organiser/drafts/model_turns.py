@@ -4,8 +4,6 @@ A marker that the tokenizer lacks becomes a token. In a LoRA run, the markers' r
 trained if the base has left them untrained, because such rows are nearly equal and adapters cannot tell them apart.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import re

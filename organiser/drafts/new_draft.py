@@ -1,7 +1,5 @@
 """Makes and writes the draft of a new run, for ``atoll manifest new``, ``plan`` and ``host``."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from pathlib import Path

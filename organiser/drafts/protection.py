@@ -1,7 +1,5 @@
 """Tells an organiser when a run's settings leave its protections against dishonest members without effect."""
 
-from __future__ import annotations
-
 from atoll.protocol.rules.manifest import Manifest
 
 

@@ -4,8 +4,6 @@
 through :func:`recipe`, and a live one through :mod:`..steering.following`. :mod:`.scaling` has the single rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -3,8 +3,6 @@
 :func:`decide` is the one rule for ``atoll plan``, ``host``, ``manifest new`` and ``swarm``.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -12,8 +12,6 @@
 the machines and their links. docs/reference/planner.md says at which sizes the rules have been checked.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

@@ -4,8 +4,6 @@ A *key* is the dotted name of a manifest field. Its type, limits and default com
 field can be set without a change here. Rules between fields are left to the manifest's validation.
 """
 
-from __future__ import annotations
-
 import contextlib
 import tomllib
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Completes and signs a manifest file, for ``atoll manifest sign`` and ``atoll host``."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path

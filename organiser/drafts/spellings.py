@@ -4,8 +4,6 @@ A function that does not recognise a value returns it unchanged, so the usual va
 imported by the command line, so it imports nothing heavy at the top.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Any, Literal, get_args, get_origin

@@ -1,7 +1,5 @@
 """Completes and checks the stages of a draft: the cuts, each stage's initial weights, and the ``[stages]`` table."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Callable, Mapping

@@ -3,8 +3,6 @@
 A draft starts a new run, so it gets today's rules. A signed manifest names a run that may exist, so it stays as it is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """What an organiser is told about a manifest and its data. The command line imports this module at its start."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads, checks and reshapes the tables of a manifest that may lack fields."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import cache

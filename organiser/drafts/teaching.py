@@ -1,7 +1,5 @@
 """Says before a run what its data will teach, where that is not what its organiser is likely to expect."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Chooses the tokenizer of a large built-in model whose organiser has named none: a public one, or its own."""
 
-from __future__ import annotations
-
 import hashlib
 import sys
 import tempfile

@@ -4,8 +4,6 @@ The manifest's own validation refuses most such settings. The ones here cannot b
 contain them. A field that has its default value is never reported.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from atoll.node.models.config import InnerConfig, read_model_table

@@ -3,8 +3,6 @@
 transformers 5 saves both in a new form. Under version 4, that tokenizer fails and ``rope_theta`` is silently lost.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

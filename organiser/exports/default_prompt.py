@@ -4,8 +4,6 @@ One line of Jinja before the template edits ``messages``, so it suits any templa
 sees a conversation without a system message. The line uses only what llama.cpp's Jinja understands too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from pathlib import Path

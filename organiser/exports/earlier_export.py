@@ -1,7 +1,5 @@
 """Clears a folder for a new export. Only files that an earlier export wrote, and nobody changed, are deleted."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

@@ -3,8 +3,6 @@
 The converter reads the files themselves, and so misses what transformers derives from the tokenizer's class.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Uploads an exported model to the Hugging Face Hub, or to the server in ``HF_ENDPOINT``."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -4,8 +4,6 @@ Those of a Hub model are read from the Hub at the pinned commit. Those of a fold
 because an export reads no path that a manifest names.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Writes the model card of an export from its record."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping, Sequence

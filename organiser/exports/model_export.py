@@ -1,7 +1,5 @@
 """Writes a run's weights as a folder that transformers or peft loads, with a tokenizer and a model card."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

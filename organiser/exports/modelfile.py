@@ -7,8 +7,6 @@ The Modelfile names the file that llama.cpp's converter writes. Ollama can impor
 the text of most tokenizers by a default rule, without an error, so the model sees other tokens than in training.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

@@ -3,8 +3,6 @@
 The mean of the states before a step takes the place of the decay of the learning rate that they have not had.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -1,7 +1,5 @@
 """Reads the recent weights from what a run leaves on disk: a checkpoint, a state folder or a swarm's output folder."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -5,8 +5,6 @@ are copied from the base where possible, because some versions of llama.cpp's co
 only drafts tokens that the model verifies, so one that was not trained changes no answer.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection, Iterator

@@ -1,7 +1,5 @@
 """Reads the phases, bases, stores, names and results in state folders that may be in use. No file is changed."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

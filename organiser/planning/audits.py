@@ -1,7 +1,5 @@
 """Decides who audits a planned run, and predicts how often and at what cost. Start at :func:`plan_audits`."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import asdict, dataclass
 from typing import Any, Literal

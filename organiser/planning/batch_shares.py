@@ -1,7 +1,5 @@
 """Predicts how unequal machines share the work: the batch of each kind, and how much of it counts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Chooses the token budget of a run whose organiser has given none, and names the input that would mend a plan."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

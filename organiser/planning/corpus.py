@@ -1,7 +1,5 @@
 """The public corpus of English text that a plan suggests, and assumes until it is given data."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from atoll.node.data.schedule import MANY_EPOCHS

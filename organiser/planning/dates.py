@@ -1,7 +1,5 @@
 """Reads ``--days`` and ``--until``, which end a run by a date."""
 
-from __future__ import annotations
-
 import re
 import time
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 A node does not skip checkpoints by itself. All peers then hold the same ones, so a newcomer can download from several.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import asdict, replace
 from typing import Any

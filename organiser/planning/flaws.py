@@ -1,7 +1,5 @@
 """The two flaws of a plan that a longer run would mend: too large a batch, and too few rounds."""
 
-from __future__ import annotations
-
 import math
 
 from atoll.organiser.drafts import scaling

@@ -1,7 +1,5 @@
 """The codecs that a plan or a tuning may choose."""
 
-from __future__ import annotations
-
 import math
 
 from atoll.protocol.codecs import get_codec

@@ -1,7 +1,5 @@
 """Passes the manifest fields that the user of ``atoll plan`` has set to the prediction, and the plan to a manifest."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, fields, replace

@@ -1,7 +1,5 @@
 """The inputs of a prediction: what is to be trained on which machines, and with which settings."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field, replace
 

@@ -1,7 +1,5 @@
 """How a model is cut into stages, how machines hold them, and how long a step of their lane takes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -5,8 +5,6 @@ together, and the value of more tokens comes from a scaling law. Late averages a
 docs/reference/planner.md compares the rules with the figures.
 """
 
-from __future__ import annotations
-
 import math
 
 from atoll.organiser.drafts.scaling import LARGE_BATCH, suited_batch

@@ -1,7 +1,5 @@
 """The machines of a plan: known GPUs, and the file that describes unequal machines."""
 
-from __future__ import annotations
-
 import difflib
 import math
 import re

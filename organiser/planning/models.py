@@ -1,7 +1,5 @@
 """Finds the shape of the model that a plan is for, without downloading its weights."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,7 +1,5 @@
 """Predicts the memory that one node needs and the time of its inner step, before any averaging."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """The bytes and the time of one round, and of a newcomer's download."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

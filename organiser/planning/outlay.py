@@ -1,7 +1,5 @@
 """What a planned run takes in electricity, and how long one rented H100 would take for it."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The part of a plan that ``atoll plan`` and ``atoll host`` print without ``--verbose``."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Turns the options of ``atoll plan`` and ``atoll host`` into a plan, and the plan into a draft."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter

@@ -5,8 +5,6 @@
 main assumptions.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Finds the published model whose pre-training a plan is nearest to."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

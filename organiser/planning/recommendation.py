@@ -1,7 +1,5 @@
 """Recommends the preset that learns most by a date, with the given machines, links and data."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any

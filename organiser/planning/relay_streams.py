@@ -1,7 +1,5 @@
 """How many nodes behind NAT the streams of a relay can connect (docs/spec/relay.md, Limits)."""
 
-from __future__ import annotations
-
 import math
 
 from .job import Job

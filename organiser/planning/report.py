@@ -1,7 +1,5 @@
 """Presents a prediction as text, as JSON and as a plot."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace

@@ -4,8 +4,6 @@
 longer rounds, and a server that leaves the averaging to the nodes.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

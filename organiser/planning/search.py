@@ -1,7 +1,5 @@
 """Chooses the settings that reach the target utilisation at the least cost in learning, and names the bottleneck."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

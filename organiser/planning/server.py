@@ -1,7 +1,5 @@
 """Predicts the disk space of a planned run's server."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass
 from typing import Any
 

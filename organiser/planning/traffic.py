@@ -3,8 +3,6 @@
 :attr:`TrafficPlan.month` gives both for a month.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from dataclasses import asdict, dataclass, replace

@@ -1,7 +1,5 @@
 """The bytes that a run may cost a volunteer and its server in a month."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

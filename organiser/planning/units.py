@@ -1,7 +1,5 @@
 """Reads the rates, sizes and durations of a plan, which must have a unit."""
 
-from __future__ import annotations
-
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.units import parse_duration, parse_rate, parse_size
 

@@ -4,8 +4,6 @@
 pause for each round instead.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import replace

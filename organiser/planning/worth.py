@@ -1,7 +1,5 @@
 """States what a planned swarm is worth in pre-training, as the number of its cards that one machine would need."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Implements ``atoll run audit``: shows a run's audits, names the auditor, and gives or withdraws its powers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path

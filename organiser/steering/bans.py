@@ -1,7 +1,5 @@
 """Implements ``atoll run ban`` and ``unban``: finds the peers that the organiser names, and what they have touched."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Collection, Mapping, Sequence

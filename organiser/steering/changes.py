@@ -1,7 +1,5 @@
 """Makes the settings of a run's next phase from the current ones and what the organiser has asked for."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Gives the bootstrap peers a run's new data before the change is signed, so that nodes can get it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from pathlib import Path

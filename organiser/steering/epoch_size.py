@@ -1,7 +1,5 @@
 """Finds the size of a live run's data, and keeps a change from repeating it too often."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from functools import partial

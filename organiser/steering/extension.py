@@ -1,7 +1,5 @@
 """Adds to the proposal of ``atoll run extend`` when the run will end, and what would expire before that."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import asdict

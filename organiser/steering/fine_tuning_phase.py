@@ -4,8 +4,6 @@ The phase is sized by the rules for a new run that continues these weights (:mod
 budget and its own schedule, which replace what is left of those of pre-training.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Lets the recipe of a live run follow a change of its budget, its batch, its rounds, its codec or its crowd."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Implements ``atoll run``: proposes the next phase of a live run, signs it, and watches the nodes follow."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -3,8 +3,6 @@
 The date and the pace are unsigned answers, so what the owner has signed before bounds them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from dataclasses import replace

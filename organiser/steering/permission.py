@@ -1,7 +1,5 @@
 """Gives a server the permission to tune a run, and makes a change under it (docs/spec/tuning.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """What an ``atoll run`` command is about to sign, and how that is shown to the organiser."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any

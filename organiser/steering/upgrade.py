@@ -1,7 +1,5 @@
 """Makes the settings with which a run of an earlier protocol continues under today's rules."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

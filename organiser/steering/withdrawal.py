@@ -1,7 +1,5 @@
 """Withdraws a server's powers. The server may be stolen, so no state into which it has brought the run is a refusal."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial

@@ -4,8 +4,6 @@ The learning-rate schedule depends on the number of rounds in the manifest. The 
 that ends early completes its schedule, but one that is cut off does not.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Implements ``atoll swarm``. It starts the processes, follows their event logs and writes the results."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import errno

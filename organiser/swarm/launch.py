@@ -3,8 +3,6 @@
 They listen on loopback, and each has a state folder under ``out``. The signed manifest is ``out/manifest.toml``.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Mapping, Sequence

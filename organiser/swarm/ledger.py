@@ -4,8 +4,6 @@ Each log is a *source*, such as ``node-0``, ``bootstrap`` or ``observer``. Peers
 the user added, are known only from the rosters of commits.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ It is a separate process so that the swarm never imports torch. Several copies c
 compete for caches and memory as the nodes will.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

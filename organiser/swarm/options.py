@@ -1,7 +1,5 @@
 """The options of ``atoll swarm``."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Plots the held-out loss against tokens and against bytes sent."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

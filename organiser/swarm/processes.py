@@ -4,8 +4,6 @@ Each child has its own session, so Ctrl-C reaches only the swarm, which forwards
 the children SIGTERM. If a child is killed, the swarm adopts and ends its p2p daemon and its trainer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Builds the JSON report of a swarm and its text summary."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import math

@@ -1,7 +1,5 @@
 """Writes a swarm's plot, its final checkpoint and a sample of generated text."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """What a local swarm does differently if its model has pipeline stages."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

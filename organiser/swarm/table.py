@@ -1,7 +1,5 @@
 """Displays a running swarm as a live table on a terminal, and as periodic lines elsewhere."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial

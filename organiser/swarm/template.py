@@ -1,7 +1,5 @@
 """The manifest that a local swarm starts from, and how it is fitted to the speed of this machine."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The settings that ``atoll run tune`` may change, and the values that it considers for them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import product

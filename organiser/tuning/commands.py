@@ -1,7 +1,5 @@
 """Connects ``atoll plan ADDRESS`` and ``atoll run tune`` to a run."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Finds where the last fifth of a run's learning-rate schedule begins, or has begun."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

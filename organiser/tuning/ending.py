@@ -1,7 +1,5 @@
 """Fits the rest of a live run to its date, and says when the budget is so far off that it has to change."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Predicts the rest of a live run with other settings. The planner's model is first fitted to what the run does now."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 

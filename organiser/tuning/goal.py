@@ -1,7 +1,5 @@
 """What the owner asks of a tuning: a date, settings that must stay, and budgets for the traffic."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from pathlib import Path

@@ -4,8 +4,6 @@ A faster choice that would raise the loss needs the further tokens that make up 
 ruled out, and further nodes stand by.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from functools import cached_property

@@ -1,7 +1,5 @@
 """The measured crowd and delay, which a change writes into the manifest so that the recipe follows them."""
 
-from __future__ import annotations
-
 from atoll.organiser.drafts import scaling
 from atoll.protocol.rules.manifest import Manifest
 

@@ -1,7 +1,5 @@
 """Puts the measurement of a live run, and the change that it calls for, into words and into JSON."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The numbers of seats that a tuning considers, each with its batch of all nodes."""
 
-from __future__ import annotations
-
 import math
 
 from atoll.node.models.config import InnerConfig

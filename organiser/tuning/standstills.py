@@ -3,8 +3,6 @@
 Settings are judged by the speed while a run trains. The forecast of the attendance has the standstills.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 from dataclasses import replace

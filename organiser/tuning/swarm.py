@@ -1,7 +1,5 @@
 """Turns the survey of a live run into the planner's machines, in a way that one lying node cannot steer."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import defaultdict

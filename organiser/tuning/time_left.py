@@ -1,7 +1,5 @@
 """Turns the time to a run's date into seconds of training at its present speed, by the forecast of its attendance."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Forecasts the traffic of a live run from its measured bytes and connections, and holds it against the budgets."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

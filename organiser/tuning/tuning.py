@@ -1,7 +1,5 @@
 """Chooses the change with which a live run learns fastest, and finds what no setting can mend."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

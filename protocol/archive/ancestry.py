@@ -1,7 +1,5 @@
 """An index of the chain that leads to a head, so that nobody has to read the whole history again."""
 
-from __future__ import annotations
-
 import threading
 from array import array
 from bisect import bisect_right

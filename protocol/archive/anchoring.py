@@ -1,7 +1,5 @@
 """Anchors an archive's chain at regular intervals, with a key that the run's owner has delegated."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """The archive: a peer that follows a run without model code, keeps its history, and outlasts its nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Closes the gaps that an archive's history has after the archive was down or started late."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Callable

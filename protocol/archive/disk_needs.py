@@ -1,7 +1,5 @@
 """The disk space of a server for a whole run. ``atoll plan``, ``atoll host`` and the server itself all use it."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,7 +1,5 @@
 """The history in a state folder of an archive or a node, as a source for the verifier. No file is changed."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Sequence

@@ -11,8 +11,6 @@ The history has a disk of its own, with these contents:
 It is separate from the store, so the cost of following the run and of joining it does not grow with the history.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Adds up how much of each contributor's work has passed clipping, for an organiser who considers a rewind."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Moves a history's old commits from their own files into packs."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 

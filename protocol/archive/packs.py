@@ -4,8 +4,6 @@
 the size of its index (4 bytes, little-endian), the index in MessagePack, its BLAKE3 hash, and the encoded commits.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from itertools import chain

@@ -1,7 +1,5 @@
 """Joins the verification of one chain's phases into a report on the commits that lead to the newest model."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Divides an archive's disk space between the phases of one chain, so that states of every age stay restorable."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Callable, Sequence

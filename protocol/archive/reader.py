@@ -4,8 +4,6 @@ The reader works on a node's store and on an archive's history, which use the sa
 aside what it reads, so that a verifier can name the damaged commit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """``restore/1``, which lists the past states that an archive can rebuild (docs/spec/archive.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence

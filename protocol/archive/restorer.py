@@ -1,7 +1,5 @@
 """Finds and rebuilds the past states of a chain, across the phases that lead to its newest state. Functions block."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """``results/1``, which gives an export the validation loss and the scores of its run (docs/spec/archive.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable

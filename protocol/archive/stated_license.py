@@ -1,7 +1,5 @@
 """``license/1``, which gives an export the licence that its organiser has stated on a server (docs/spec/archive.md)."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 The server sends bytes as they are stored, so that a client can tell which commit is damaged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence

@@ -3,8 +3,6 @@
 Files are named by their digest, so the sender chooses no path on the receiving machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

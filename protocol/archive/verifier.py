@@ -1,7 +1,5 @@
 """Verifies a run's history: the signatures and links of its commits, and the states that their averages lead to."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """How likely the auditor is to check a commit. It tosses a coin for each, so that a member never knows a safe round."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 TOKEN_SHARE = 0.05

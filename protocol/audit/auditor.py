@@ -3,8 +3,6 @@
 It only reads what its peer has applied, in tasks of its own, so no round ever waits for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping

@@ -1,7 +1,5 @@
 """The auditor's records that one peer holds, and what follows from them in the run's newest phase."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 from pathlib import Path

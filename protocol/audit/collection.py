@@ -5,8 +5,6 @@ what was merged, and each is signed by its member together with its statement in
 chunk are fetched, so no request shows whom the auditor has chosen.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Sequence

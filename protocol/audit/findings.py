@@ -3,8 +3,6 @@
 Each test has its own suspicion. As in Page's CUSUM test, it stays above zero, so good rounds cannot be stockpiled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from statistics import median_low
 from typing import Literal, NamedTuple

@@ -3,8 +3,6 @@
 The rules are in :mod:`atoll.protocol.membership.newcomers`. This module keeps what they need to know.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Collection

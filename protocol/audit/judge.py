@@ -1,7 +1,5 @@
 """Turns what the auditor finds into signed records: passes, credit, names, and reducers that withhold evidence."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 The auditor gives its records to the bootstrap peers, and everybody else asks those. Both use the same exchange.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence

@@ -11,8 +11,6 @@ tests has a result, and a prediction of what honest work would give in those ver
 The rows of a file are not independent, so a look is one observation, however many rows it has.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Its specific test compared a member's rows with those of other files, and so acc
 dropped. The rest is kept.
 """
 
-from __future__ import annotations
-
 import math
 
 import msgspec

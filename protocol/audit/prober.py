@@ -1,7 +1,5 @@
 """The interface through which an auditor uses the model. :mod:`atoll.node.runtime.auditing` implements it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """What an auditor signs: one record for each member that it has judged, and one about its own work."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

@@ -4,8 +4,6 @@ An auditor knows only the leases in the commits that it has seen in a row. It gi
 that were leased before those, up to as many as one member can hold.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """One spot check: chooses some members of a commit, and takes a look at each."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import NamedTuple

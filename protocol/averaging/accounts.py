@@ -1,7 +1,5 @@
 """Per-fragment counts of the inner steps, tokens and sample units that have not been committed yet."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from atoll.protocol.diloco.layout import ChunkLayout

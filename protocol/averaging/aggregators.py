@@ -1,7 +1,5 @@
 """The ways in which a reducer combines the contributions to a chunk. :func:`aggregator` selects one for a run."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial

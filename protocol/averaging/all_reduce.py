@@ -19,8 +19,6 @@ The indices on a stream are positions in the partition's :class:`~atoll.protocol
 the chunks' own indices only in a round with slow members.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import Awaitable, Callable, Coroutine

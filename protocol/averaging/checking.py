@@ -4,8 +4,6 @@ It checks a private sample as the averages arrive, every average that is suspici
 members doubt. Nobody takes another member's word, and nobody waits for another member's checks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -3,8 +3,6 @@
 :mod:`.checking` runs the checks of one round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple

@@ -6,8 +6,6 @@ depend on it. Averages are float32 sums in order of arrival (docs/spec/protocol.
 also told that order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Protocol
 

@@ -8,8 +8,6 @@ on the island, and chunks can be resent whenever a reducer is replaced. After th
 weights back.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ frame for each of that chunk's contributors, in roster order, which holds the co
 (:func:`signed_suffix`). The frame ends with the coefficient that the reducer gave this contribution.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

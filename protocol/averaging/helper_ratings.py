@@ -1,7 +1,5 @@
 """Decides how much of a helper's stated rate a coordinator believes (docs/spec/protocol.md, Helpers)."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence

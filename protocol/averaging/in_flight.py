@@ -5,8 +5,6 @@ here waits or sends. If the overlap is no longer than the gap between two rounds
 slot is always the head's outer step.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator

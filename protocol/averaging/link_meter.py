@@ -8,8 +8,6 @@ A link that degrades delays up to three rounds before its member counts as slow.
 averages as fast as they are planned stays behind, and contributes nothing.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import NamedTuple

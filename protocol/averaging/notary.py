@@ -1,7 +1,5 @@
 """Signs and verifies the contributions and averages of one round (:mod:`atoll.protocol.rules.attestation`)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 

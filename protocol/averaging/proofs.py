@@ -9,8 +9,6 @@ is encoded, and must then encode to exactly the average's bytes. A stored proof 
 (``Ruleset.attests_coefficients``). Its decoded average is compared with the checker's merge, within the codec's error.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Annotated, NamedTuple

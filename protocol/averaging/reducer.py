@@ -11,8 +11,6 @@ averages. The other parts of the class are base classes, each in its own module:
 See docs/spec/protocol.md, Reduce.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import numpy as np

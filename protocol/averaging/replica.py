@@ -4,8 +4,6 @@ The rules are Decoupled DiLoCo's carry with error feedback (arXiv 2604.21428, 25
 step counts twice, and a chunk that was not averaged keeps its global weights.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

@@ -1,7 +1,5 @@
 """The state of a coordinator's matchmaking, and the roster that results (docs/spec/protocol.md, Matchmaking)."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import statistics

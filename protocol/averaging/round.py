@@ -13,8 +13,6 @@ own state, and knows none of those that follow it:
 See docs/spec/protocol.md, A round.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import numpy as np

@@ -1,7 +1,5 @@
 """What the parts of one round share: its roster and times, the averages so far, and the outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence

@@ -1,7 +1,5 @@
 """The counters of a frozen island. Both the Island and the Encoder interface return them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from atoll.protocol.wire.messages import Span

@@ -1,7 +1,5 @@
 """Small asyncio tools: a wake-up signal, a polling schedule, and a task group in which one failure cancels all."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any

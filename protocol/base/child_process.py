@@ -6,8 +6,6 @@ A child's standard input is a socket, on which both sides send msgspec structs a
 frame instead. :func:`keep_running` restarts a child.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

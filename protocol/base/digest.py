@@ -1,7 +1,5 @@
 """BLAKE3, the only hash function of the protocol."""
 
-from __future__ import annotations
-
 from blake3 import blake3
 
 type BytesLike = bytes | bytearray | memoryview

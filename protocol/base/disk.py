@@ -7,8 +7,6 @@ Failures raise the errors of :func:`disk_error`, except that reading raises ``Fi
 ``OSError`` for an unreadable one. The store expects those two, reports them and continues.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -43,8 +43,6 @@ also uses 9 and 10. A message should say what was expected, what was found and w
 The right-hand column gives each error's :class:`Fault`. Errors without an entry are local and blame no peer.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from enum import Enum, StrEnum

@@ -5,8 +5,6 @@ and their other fields. :func:`missing` and :func:`is_missing` write and recogni
 is waiting for a quorum.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Finds the package that is to blame for a failed import, which libraries often hide behind an error of their own."""
 
-from __future__ import annotations
-
 import sys
 import traceback
 from types import TracebackType

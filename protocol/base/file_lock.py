@@ -3,8 +3,6 @@
 ``filelock`` does the locking. It is imported inside the functions, because ``atoll --help`` imports this module.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

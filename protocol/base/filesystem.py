@@ -3,8 +3,6 @@
 It also sets aside what is in the way, because atoll deletes or replaces only what it wrote.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

@@ -5,8 +5,6 @@ process that starts one thread per reported processor is throttled most of the t
 reported free memory is killed. Linux counts threads and processes together, against ``pids.max`` and ``ulimit -u``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

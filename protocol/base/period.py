@@ -1,7 +1,5 @@
 """The time between the rounds of a run, as one peer has seen it."""
 
-from __future__ import annotations
-
 import statistics
 from collections import deque
 from collections.abc import Callable

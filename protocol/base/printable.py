@@ -4,8 +4,6 @@
 character that is newer than the interpreter.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 

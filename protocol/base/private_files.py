@@ -4,8 +4,6 @@ What atoll creates for itself is private from the start. What exists already los
 when it is opened, but only if it is atoll's: ``--state`` and ``ATOLL_CACHE`` may name a folder of the user.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

@@ -1,7 +1,5 @@
 """Operating system settings: malloc thresholds, the open-file limit, scheduling and Linux's own calls."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

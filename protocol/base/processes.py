@@ -4,8 +4,6 @@ A :class:`Program` starts in a session of its own, so Ctrl-C reaches only its pa
 :class:`ProcessTree` ends it with everything that it has started.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

@@ -7,8 +7,6 @@ file, which child processes and later starts read too.
 The file recognises a refused password by three bytes of a slow, salted hash. Nothing is stored about one that works.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

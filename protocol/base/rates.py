@@ -1,7 +1,5 @@
 """The bandwidth caps of a peer."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Rate-limits ``refused`` events, so that a peer that keeps breaking the rules cannot flood the log."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass

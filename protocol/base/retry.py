@@ -1,7 +1,5 @@
 """The delay between the attempts of something that keeps failing."""
 
-from __future__ import annotations
-
 
 def retry_delay(first: float, longest: float, failures: int) -> float:
     """Return a delay in seconds that doubles with each failure: from 1 to at most 5, it is 1, 2, 4, 5, 5 and so on."""

@@ -4,8 +4,6 @@ SIGINT (Ctrl-C) and SIGHUP (a closed terminal) give exit code 130. SIGTERM is th
 service then exits with code 0.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

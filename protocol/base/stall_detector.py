@@ -1,7 +1,5 @@
 """Detects process stalls: periods in which this process was suspended, stopped or starved of CPU."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

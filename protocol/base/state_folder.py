@@ -3,8 +3,6 @@
 A lock ensures that only one process uses a folder at a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

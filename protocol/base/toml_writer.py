@@ -1,7 +1,5 @@
 """Formats values and comments for TOML files, using tomlkit."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 

@@ -3,8 +3,6 @@
 A parser's ``field`` is the option or key that its error message names.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import string

@@ -1,7 +1,5 @@
 """Turns pydantic validation errors into messages that give the expected value, the found one and likely typos."""
 
-from __future__ import annotations
-
 import datetime
 import difflib
 import types

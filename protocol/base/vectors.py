@@ -6,8 +6,6 @@ out and reclaims when memory is short. Code that walks over a whole vector calls
 the pages do not count towards this process in the meantime.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import tempfile

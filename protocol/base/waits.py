@@ -5,8 +5,6 @@ timeout need no name: they mean that the other peer has failed. The round's dead
 :mod:`atoll.protocol.rules.deadline`.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

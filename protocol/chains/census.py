@@ -1,7 +1,5 @@
 """Reads the peer records of each chain, and tells who holds which stage and what the run lacks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Gives each phase and stage a transport of its own on top of the run's, so that the engine knows of neither."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Protocol, runtime_checkable
 

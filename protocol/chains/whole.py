@@ -1,7 +1,5 @@
 """Joins the states of all chains at one outer step. No commit names another chain's, so only that step links them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ A payload has no header: the manifest names the codec, and the enclosing frame g
 :func:`get_codec`. This package may import only ``base``.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from atoll.protocol.base.errors import ConfigError

@@ -1,7 +1,5 @@
 """The base class of all codecs, which handles argument checks, buffers and errors."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """The ``float16`` codec. Its resolution below 6.1e-5 is a fixed 6e-8, so values near 1e-6 keep only 4 bits."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from .base import LIMIT_BITS, Bytes, Codec, Floats

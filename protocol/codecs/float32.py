@@ -1,7 +1,5 @@
 """The lossless ``float32`` codec."""
 
-from __future__ import annotations
-
 from typing import cast
 
 import numpy as np

@@ -6,8 +6,6 @@ is lengthened until the decoded block reaches as far along the original as the o
 arXiv:2105.08339), and the outer rate need not depend on the codec. docs/spec/codecs.md has the format.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from .base import LIMIT_BITS, Bytes, Codec, Floats

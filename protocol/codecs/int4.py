@@ -5,8 +5,6 @@ rounded to multiples of 1/127, so a decoded value is exactly an integer times th
 equally well, but NF4's error depended least on the data (``python -m bench.codec_levels``).
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from .base import LIMIT_BITS, Bytes, Codec, Floats

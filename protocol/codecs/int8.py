@@ -5,8 +5,6 @@ bits give the same relative error at any magnitude; a float16 scale would fail b
 size, and an outlier affects only its 63 neighbours.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from .base import LIMIT_BITS, Bytes, Codec, Floats

@@ -6,8 +6,6 @@ until then, in place of those that were not asked for, and wherever numba does n
 neither numba nor torch.
 """
 
-from __future__ import annotations
-
 import ctypes
 import logging
 import sys

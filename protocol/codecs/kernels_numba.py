@@ -8,8 +8,6 @@ A ``payload`` is a uint8 array that is read byte by byte, so it needs no alignme
 float. The results are bit-identical to those of :mod:`.kernels_numpy`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -4,8 +4,6 @@ The functions have the same names, arguments and result bits as those in :mod:`.
 temporaries and are five to ten times slower. A ``payload`` needs no alignment.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -4,8 +4,6 @@ A payload holds the factors of matrices and the tensors that are too small to fa
 docs/spec/codecs.md specifies it.
 """
 
-from __future__ import annotations
-
 from .int4 import Int4
 
 

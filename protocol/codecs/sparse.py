@@ -9,8 +9,6 @@ the two groups whose means leave the least squared error. :func:`.kernels_numpy.
 its ties and its rounding, which the specification leaves to the sender.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from .base import LIMIT_BITS, Bytes, Codec, Floats

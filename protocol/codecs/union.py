@@ -5,8 +5,6 @@ code (Elias, J. ACM 21, 1974; Fano, MIT CSG memo 61, 1971), whose length depends
 bits per value above the minimum. The values are ``int8``. The reducer drops nothing, so it needs no residual.
 """
 
-from __future__ import annotations
-
 from functools import cache
 
 import numpy as np

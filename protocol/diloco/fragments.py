@@ -6,8 +6,6 @@ size. A fragment consists of whole tensors. The functions are pure, because all 
 (docs/spec/protocol.md).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from itertools import accumulate, chain

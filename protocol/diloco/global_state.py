@@ -1,7 +1,5 @@
 """The global weights and outer momentum, which are bit-identical on all peers that have the same head."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 

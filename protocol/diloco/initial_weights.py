@@ -6,8 +6,6 @@ float32 factor, which needs no logarithm or cosine and rounds only once. The tai
 the excess kurtosis is −0.15. docs/spec/codecs.md has the specification and test vectors.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Divides the flattened model into fragments and into chunks, the unit of transfer, averaging and hashing."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from atoll.protocol.codecs import CODECS, Codec

@@ -19,8 +19,6 @@ All peers must decode an average to the same bits, so the arithmetic is float32 
 (:mod:`atoll.protocol.codecs.kernels`). docs/spec/codecs.md has the specification.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache

@@ -5,8 +5,6 @@ follow from these numbers and, with allowances, from each chunk's list of contri
 averaging weights, and no message carries them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

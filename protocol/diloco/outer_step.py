@@ -4,8 +4,6 @@ Every peer must get the same bits on any CPU. The arithmetic is therefore float3
 in the order given in :func:`outer_step`, uses no fused operations and keeps subnormals.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

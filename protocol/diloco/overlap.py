@@ -22,8 +22,6 @@ The rules differ in θ̃. They come from Decoupled DiLoCo (carry; arXiv 2604.214
 (delay; arXiv 2506.21263).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """The outer step of a group that holds only a share of the swarm's tokens. It gives the same bits on any CPU."""
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

@@ -1,7 +1,5 @@
 """The inner products of encoded contributions, from which :mod:`.robust` decides what to clip."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -10,8 +10,6 @@ bits, so it computes ‖Σ w φ(v)‖ from the decoded directions with :func:`sq
 specification.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from bisect import bisect_right

@@ -7,8 +7,6 @@ between machines, which is harmless because all peers apply the one result of th
 reducer repeat the merge, and compare within a tolerance. docs/spec/protocol.md, Clipping, has the procedure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from statistics import median, median_high, median_low

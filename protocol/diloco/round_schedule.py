@@ -5,8 +5,6 @@ A hosted run goes by tokens. The default of ``round.by`` is the steps of a quoru
 paused, so that a minority cannot start it. The rules are pure functions of the reports that a coordinator has received.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ of such a chunk is 0, so clipping by that median alone would erase the member's 
 minority cannot set, is a floor for the clipping limit in those tensors. All other chunks are clipped as usual.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import numpy as np

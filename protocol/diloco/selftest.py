@@ -1,7 +1,5 @@
 """A known-answer test, run when a node starts, that checks that this machine's arithmetic is bit-exact."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from atoll.protocol.base.digest import blake3_digest

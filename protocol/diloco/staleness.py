@@ -11,8 +11,6 @@ that factor. FedNova (arXiv 2007.07481) corrects this by dividing each Δ by its
 The rule needs no messages, and changes nothing when all peers are equally late after an aborted round.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -6,8 +6,6 @@ Otherwise the peer switches to the plan's chain.
 See docs/spec/protocol.md, Following, catching up, changing the head.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Decides when a peer may measure its link, and with whom. The probes themselves are in ``membership``."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection
 

@@ -4,8 +4,6 @@
 Message handlers only record information, answer and wake this task.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Passes each control message to the components that it concerns."""
 
-from __future__ import annotations
-
 from atoll.protocol.wire.control_messages import (
     Aborted,
     Assist,

@@ -6,8 +6,6 @@ higher ones only through callbacks. This module connects and starts them, and :m
 To follow a round to its outer step, go on to :meth:`.main_loop.MainLoop.perform_round`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass

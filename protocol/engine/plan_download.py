@@ -3,8 +3,6 @@
 It backs off from the peers that do not deliver.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Coroutine, Sequence
 from typing import Any

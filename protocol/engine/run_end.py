@@ -1,7 +1,5 @@
 """Keeps a peer in a finished run until the others have reached its head."""
 
-from __future__ import annotations
-
 from atoll.protocol.base import waits
 from atoll.protocol.wire.transport import PeerId
 

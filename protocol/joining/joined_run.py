@@ -1,7 +1,5 @@
 """What a peer has once it has joined a run, and the one sequence of steps that gets it there."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass

@@ -13,8 +13,6 @@ Opening a stream to a stalled process may succeed, because its daemon answers fo
 peer is alive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """The threads behind the transport's ``offload``."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

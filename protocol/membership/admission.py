@@ -7,8 +7,6 @@ valid; :meth:`atoll.protocol.rules.manifest.Manifest.admits_member` does. Start 
 This module introduces this peer to others, and :mod:`.ticket_acceptor` answers their introductions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence

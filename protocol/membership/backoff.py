@@ -1,7 +1,5 @@
 """Per-peer exponential backoff."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from atoll.protocol.wire.transport import PeerId

@@ -21,8 +21,6 @@ The nodes of a box share one link, and their rounds usually run at the same time
 states at most its share of the result.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from dataclasses import dataclass, replace

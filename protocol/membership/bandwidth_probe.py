@@ -6,8 +6,6 @@ that only reached a buffer. It stops after :data:`SECONDS` or :data:`BYTES`, whi
 a round may start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

@@ -11,8 +11,6 @@ ignored, and a single peer cannot move a plausible clock by more than a day. A p
 correction larger than a record's lifetime.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The peer directory, built from peer records in the DHT and from messages received directly."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import statistics

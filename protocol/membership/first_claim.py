@@ -1,7 +1,5 @@
 """Shows a ticket before the manifest is known, which a private run asks for (docs/spec/private-link.md)."""
 
-from __future__ import annotations
-
 from atoll.protocol.base.errors import TicketRefused
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.box import open_pass

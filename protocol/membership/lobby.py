@@ -4,8 +4,6 @@ A newcomer cannot be told from a stranger until its first frame arrives. If a fu
 strangers could lock newcomers out. It ends an old stream instead, so the newest always gets its turn.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from atoll.protocol.wire.stream_quota import PLACES

@@ -1,7 +1,5 @@
 """Sends and receives control messages, over one outgoing stream per peer that is opened on demand."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable

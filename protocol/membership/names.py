@@ -4,8 +4,6 @@ Commits say what each peer id has contributed, but names are only in peer record
 model card, ``atoll verify`` and ``atoll ticket`` therefore all take their names from here. A name proves nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

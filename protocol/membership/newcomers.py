@@ -4,8 +4,6 @@ A *stranger* holds a public ticket. It is a *newcomer* from its admission until 
 Invited members, and strangers that have, are *trusted*. :mod:`atoll.protocol.audit.gate` collects the arguments.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum

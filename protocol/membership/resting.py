@@ -1,7 +1,5 @@
 """``resting/1``, with which a newcomer that rests offers its seat to those who wait (docs/spec/seats.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable

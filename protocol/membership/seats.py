@@ -6,8 +6,6 @@ nodes wait in line. See docs/spec/protocol.md, The batch.
 The rules need only the last roster and the peers' records, so a node that stands by follows no commits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Container, Sequence

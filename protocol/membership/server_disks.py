@@ -1,7 +1,5 @@
 """How a server tells monitors that its disk is full, or soon will be (docs/spec/watch.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

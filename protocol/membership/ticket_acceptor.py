@@ -3,8 +3,6 @@
 A bootstrap peer dates each use of a ticket, because a holder could backdate its own claim and displace a working node.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Protocol
 

@@ -3,8 +3,6 @@
 The contents depend only on which entries were added, not on their order, so peers that exchange entries converge.
 """
 
-from __future__ import annotations
-
 from bisect import insort
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The messages of ``admission/1``, and the exchange of entries that may follow them (docs/spec/tickets.md)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Annotated, Any, Literal

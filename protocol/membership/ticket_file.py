@@ -1,7 +1,5 @@
 """The file in a state folder that holds a peer's own badge and what it knows about the run's tickets."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

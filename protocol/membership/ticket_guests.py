@@ -1,7 +1,5 @@
 """The peers that have shown a ticket only to read, and so take none of its uses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from atoll.protocol.wire.ticket import Ticket

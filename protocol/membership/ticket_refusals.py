@@ -1,7 +1,5 @@
 """The messages that say why a ticket is refused, for the log and for the ticket's holder."""
 
-from __future__ import annotations
-
 from atoll.protocol.base.errors import TicketRefused
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.ticket import Ticket, format_time

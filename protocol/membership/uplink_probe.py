@@ -8,8 +8,6 @@ If this measurement is missing or too high, a slow link delays one round when it
 it may also get a partition, and that round may be aborted once. A declared cap avoids both.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

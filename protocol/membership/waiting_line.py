@@ -1,7 +1,5 @@
 """The order in which waiting strangers get seats. Networks take turns, because identities cost nothing."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections import Counter
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Finds the states that an archive's commits prove. Its server may be stolen, so nothing else that it says counts."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Reads past states from signed commits, so that the peer that serves them need not be trusted."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator

@@ -5,8 +5,6 @@ An offer is only a claim, and the owner's signature makes it the run's state. So
 their silence gives the server's word no weight.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter, defaultdict

@@ -4,8 +4,6 @@ Each is a checkpoint that is named by its digest, in a store of its own. It ther
 and is served with the sync protocol whether or not a chain is running.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 
 import numpy as np

@@ -5,8 +5,6 @@ collects those of the others: the server at once, and a member only if the trans
 A stolen server can therefore not keep the signatures until the base has become old, which would be a rewind.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable

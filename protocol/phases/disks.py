@@ -1,7 +1,5 @@
 """The folders in which a peer keeps the stores of its phases."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from abc import ABC, abstractmethod

@@ -23,8 +23,6 @@ Example::
         await follower.run(run_phase)
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

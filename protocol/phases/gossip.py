@@ -3,8 +3,6 @@
 It uses the run's own transport, so peers of different phases hear each other. docs/spec/phases.md has the messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Hands one chain over from phase to phase: rebuilds each base, carries uncommitted work, and removes old stores."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Iterator, Sequence

@@ -5,8 +5,6 @@ download, and fetches and validates the later commits itself. Until then it coun
 head.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The verified transitions, announcements and endings that one peer holds, and the file that stores them."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from pathlib import Path

@@ -4,8 +4,6 @@ A transition names its base commit by hash, and each commit names its parent and
 therefore has to be trusted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping, Sequence

@@ -3,8 +3,6 @@
 A commit holds only the digest of the state before it, so the digest after the newest one has to come from the peers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Collection, Sequence

@@ -3,8 +3,6 @@
 Peers accept any base in a server's pause. A stolen server could name other weights, an old commit or false counters.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Asks several peers the same question, without waiting long for those that are gone."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence

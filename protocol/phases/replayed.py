@@ -1,7 +1,5 @@
 """Computes the state after a chain's last commit, which no commit attests, from an earlier state and the averages."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -4,8 +4,6 @@ There are three ways: the averages that lead from a state on its disk to the bas
 checkpoint of the phase's chain. See docs/spec/phases.md, Following a transition.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Tells whether the state of a halted run is only a claim (docs/spec/phases.md)."""
 
-from __future__ import annotations
-
 from atoll.protocol.rules.phases import Phase
 
 UNCONFIRMED_WEIGHTS = (

@@ -1,7 +1,5 @@
 """Which stages the nodes of a box hold, and what one of them knows about the others (docs/spec/stages.md, Boxes)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

@@ -3,8 +3,6 @@
 :mod:`atoll.node.islands.stages.stage_process` implements it with torch, and the simulation with plain arithmetic.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Finds a lane member's neighbours, and replaces them when a link ends (docs/spec/stages.md, Forming a lane)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """The frames of ``lane/1`` and their checks (docs/spec/stages.md, Frames)."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -1,7 +1,5 @@
 """A peer's view of its lane: the links to its two neighbours, and the progress of the other members."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import IntEnum
 

@@ -1,7 +1,5 @@
 """The stream between two neighbours in a lane, with its send queue and its failure detection."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable

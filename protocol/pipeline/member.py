@@ -5,8 +5,6 @@ rest of the step depends on other members, which may be frozen too. If a commit 
 repeats that step. A lane that is too slow to finish it before the next commit completes it with the new weights.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 from collections import deque

@@ -1,7 +1,5 @@
 """The peer of one stage: the engine, with a lane member as its island."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Chooses the stage in which a node or a box is needed most, and the spare nodes that should move."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass

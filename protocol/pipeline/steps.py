@@ -7,8 +7,6 @@ If float16 overflows, the lane repeats the step. A common loss scale would need 
 largest gradients would decide it for all.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Chooses a node's stage, and moves the node when another stage needs it more (docs/spec/stages.md, Placement)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -11,8 +11,6 @@ This is consensus, apart from the forecast :func:`allotted_to`. The rules are sp
 only integers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 

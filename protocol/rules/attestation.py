@@ -6,8 +6,6 @@ repeat the merge, and show to others that the average is false. The hash also co
 that the reducer gave each contribution, so the average can be recomputed byte for byte. All of this is consensus.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Iterable, Sequence
 from enum import IntEnum

@@ -16,8 +16,6 @@ With ``Merging.checked`` the version is higher by 4 more, and the chunk ends wit
 (:mod:`.attestation`).
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass

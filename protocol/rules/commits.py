@@ -4,8 +4,6 @@ The checks build on each other. :func:`check_roster` accepts a *sound* roster, :
 roster, and :func:`verify_commit` a sound body with enough votes. :func:`check_child` ties a body to its parent.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Sequence
 

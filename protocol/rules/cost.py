@@ -10,8 +10,6 @@ hole. The best shares minimise the time of the busiest link. Coordinators, membe
 Rates are in bytes per second.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import Counter

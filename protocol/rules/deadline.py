@@ -3,8 +3,6 @@
 This is consensus, because a roster must state that deadline. Only :func:`chunk_seconds` serves local waits instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from atoll.protocol.codecs import averages_codec

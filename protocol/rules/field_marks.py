@@ -3,8 +3,6 @@
 :class:`Fixed` and :class:`Written` are consensus. The other marks only guide the organiser's commands.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any

@@ -11,8 +11,6 @@ A body lists the groups that its parent remembers, followed by its own. The shar
 and so does the parent's memory, which a peer needs when it starts from a checkpoint.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from fractions import Fraction

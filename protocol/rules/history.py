@@ -4,8 +4,6 @@ No other module knows a version number. Import this one inside a function, and o
 a run of today never loads it. docs/spec/history.md is the specification.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 

@@ -5,8 +5,6 @@ protocol version, so that a node without it asks for an update. A builder is giv
 trainer loads torch. docs/dev/architecture.md shows how to add an optimizer.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

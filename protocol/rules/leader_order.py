@@ -4,8 +4,6 @@ This is local policy, not consensus. Peers that know the same candidates get the
 whoever has called it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 
 from blake3 import blake3

@@ -9,8 +9,6 @@ shares are best for equal links. A slow link needs a less than proportional shar
 time as a fast one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from .deadline import ASSUMED, SLOWEST

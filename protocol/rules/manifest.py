@@ -9,15 +9,12 @@ rules that follow from them alone. This module adds the run's identity, its chai
 :mod:`.manifest_checks` has the rules across tables, and :mod:`.manifest_file` the file format.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
-from types import MappingProxyType
 from typing import Any, ClassVar, Self
 
 import rfc8785
@@ -355,7 +352,7 @@ class Manifest(Settings):
 
     def to_toml(
         self,
-        comments: Mapping[str, Mapping[str, str]] = MappingProxyType({}),
+        comments: Mapping[str, Mapping[str, str]] = frozendict(),
         auto: Collection[tuple[str, str]] = (),
     ) -> str:
         """Return the manifest as TOML with a comment on each field. :meth:`from_toml` reads it back.

@@ -3,8 +3,6 @@
 This is consensus, because all peers must accept the same manifests.
 """
 
-from __future__ import annotations
-
 from atoll.protocol.diloco.lowrank import LowRankLayout, largest_rank
 from atoll.protocol.diloco.radial import NORM_BYTES
 from atoll.protocol.wire.messages import MAX_CHUNKS, MAX_MEMBERS

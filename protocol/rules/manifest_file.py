@@ -3,8 +3,6 @@
 The layout and the comments of a file are not consensus, because the run id covers only its values.
 """
 
-from __future__ import annotations
-
 import codecs
 import os
 import tomllib

@@ -4,8 +4,6 @@ This is local policy, not consensus. The exceptions are :func:`free_riders_in` a
 tokens of :mod:`.counting.work` depend.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping

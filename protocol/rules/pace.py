@@ -10,8 +10,6 @@ the whole round to arrive. Each round starts at another chunk, so a slow member 
 Rates are in bytes per second.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field

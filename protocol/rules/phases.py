@@ -3,8 +3,6 @@
 This is consensus: all peers that hold the same records agree. docs/spec/phases.md is the specification.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property

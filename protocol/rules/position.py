@@ -1,7 +1,5 @@
 """Where a chain stands after a commit, or before its first. This is consensus."""
 
-from __future__ import annotations
-
 import msgspec
 
 from atoll.protocol.wire.cursor import Cursor

@@ -1,7 +1,5 @@
 """The merge rules and outer optimizers that only manifests of earlier protocols may select, and their replacements."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

@@ -6,8 +6,6 @@ while earlier ones are in flight. Each is signed when its turn comes. This is co
 Several rounds in flight).
 """
 
-from __future__ import annotations
-
 from atoll.protocol.diloco.layout import ChunkLayout
 from atoll.protocol.wire.messages import Head, Roster
 

@@ -5,8 +5,6 @@ corrects it with the cost model, which knows the partitions and the relay. Membe
 commit's validity depends on time.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The rules that a manifest implies without stating them. This is consensus."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from atoll.protocol.wire.ticket import MAX_GRANT

@@ -4,8 +4,6 @@ The manifest, ``--decay``, the trainer and the planner all read this table. A ne
 version, so that a node without it asks for an update. docs/dev/architecture.md shows how to add a schedule.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

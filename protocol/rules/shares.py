@@ -4,8 +4,6 @@ This is local policy, not consensus. Each node applies it to the commits that it
 nodes agreeing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from statistics import median_high, median_low
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Reads a manifest that is ready to be served. This is a local check, not consensus."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from atoll.protocol.base.errors import ManifestError

@@ -3,8 +3,6 @@
 This is consensus, apart from :func:`stage_folder` and :class:`StageSchedule`, which are local policy.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Mapping, Sequence

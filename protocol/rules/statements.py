@@ -4,8 +4,6 @@ Only :func:`has_valid_statement` is consensus, and it limits nothing but the siz
 the auditor to say.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from atoll.protocol.wire.messages import Member, Span, Trained

@@ -1,7 +1,5 @@
 """The protocol version that this package speaks. :mod:`.history` has what stored runs of earlier ones need."""
 
-from __future__ import annotations
-
 PROTOCOL = 13
 """The version of every new run, and the only one in which a node trains."""
 RETIRED = (

@@ -1,7 +1,5 @@
 """What the auditor's records say about a run, in the form that the page, ``atoll status`` and ``verify`` share."""
 
-from __future__ import annotations
-
 import msgspec
 
 from atoll.protocol.audit.book import AuditBook

@@ -4,8 +4,6 @@ A command such as ``atoll status`` takes these steps once, and a monitor repeats
 :func:`read_phase`, :func:`ask_report` and :func:`peer_row` for the peers, and :func:`follow_chains` for the commits.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Follows the verified commits of one chain without its weights, for ``atoll status`` and the web page."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """The monitoring options of a command, and the listening socket of the web page."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

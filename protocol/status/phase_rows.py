@@ -1,7 +1,5 @@
 """Describes a run's phases and its announcement, for the web page, ``atoll status`` and ``atoll run``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Keeps collecting a run's state for a monitor: decides whom to ask when, and passes on what is new."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """What the page tells a visitor who might volunteer: the organiser's texts, the model, the data and the commands."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """What the programs that report or read a run's losses and named metrics have in common."""
 
-from __future__ import annotations
-
 METRIC = "metrics/"
 """What precedes a metric's name in the name of its series."""
 Point = tuple[int, float]

@@ -1,7 +1,5 @@
 """Runs the monitoring of one peer: polls the run, and supervises the monitor process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

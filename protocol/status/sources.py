@@ -1,7 +1,5 @@
 """What a peer gives its monitoring to look at."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path

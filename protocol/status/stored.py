@@ -1,7 +1,5 @@
 """Reads a monitor's history from another process. The file may be missing or in use."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Lists the peers that lie, fail audits, ride for free or are clipped, for ``status``, ``verify`` and the page."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, TypedDict

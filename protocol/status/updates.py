@@ -1,7 +1,5 @@
 """What a peer sends to its monitor process: one line of :class:`Settings`, then a line of :class:`Update` per poll."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

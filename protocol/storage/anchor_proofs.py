@@ -9,8 +9,6 @@ The file ``anchor`` holds the owner's anchor, the ids in :attr:`Lineage._roots`,
 thread.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Sequence

@@ -9,8 +9,6 @@ Blobs (see :class:`~atoll.protocol.diloco.global_state.GlobalState`) are read st
 checkpoint does not load it into memory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

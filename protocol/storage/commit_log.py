@@ -13,8 +13,6 @@ chains are followed through parent ids.
 :class:`Unlogged` is an in-memory log for the commits that could not be written to disk.
 """
 
-from __future__ import annotations
-
 import struct
 import threading
 from collections.abc import Callable, Iterable, Sequence

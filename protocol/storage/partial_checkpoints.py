@@ -4,8 +4,6 @@ Both are state files in ``incoming/`` in which only some blobs are valid. The va
 hashes, so a download reuses whatever is on disk and fetches only the rest from peers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

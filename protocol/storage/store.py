@@ -19,8 +19,6 @@ Methods block on the disk, so call them through :meth:`Transport.offload`. They 
 one caller at a time may append, save a checkpoint or load.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import sys

@@ -8,8 +8,6 @@ A claim that a head descends from the anchor is verified like any other claim (:
 a peer: if no peer claims to descend from it, there is no other chain to switch to.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Sequence

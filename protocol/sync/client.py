@@ -1,7 +1,5 @@
 """The client side of the sync protocol: sending requests, awaiting responses and fetching the manifest."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The pieces in which peers transfer a run's local data, and where they are on this machine."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path

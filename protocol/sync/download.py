@@ -4,8 +4,6 @@ A peer that sends wrong data, stops, truncates or trickles is dropped, and its s
 again later, unless it sent wrong data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

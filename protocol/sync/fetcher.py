@@ -4,8 +4,6 @@
 checkpoint blobs and averaged chunks that the plan needs. Unverified data never reaches the caller.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from functools import partial
 from itertools import takewhile

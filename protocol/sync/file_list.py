@@ -4,8 +4,6 @@ Nodes use this module to check their own copy of the data, and bootstrap peers u
 of the list are specified in docs/spec/files.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

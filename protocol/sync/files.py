@@ -4,8 +4,6 @@ A file is requested by the hex digest of its content, so any peer may serve it a
 request is one frame. The answer is a header frame with the size of the file, followed by frames of content.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

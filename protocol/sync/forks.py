@@ -1,7 +1,5 @@
 """Accounts for the work that is lost by switching chains, or that is kept when fast-forwarding along our own."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 

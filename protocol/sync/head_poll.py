@@ -1,7 +1,5 @@
 """Asks serving peers for their heads, without letting the silent ones delay a sync plan."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Transfers a run's initial state to peers that have no model code, as the checkpoint of the genesis head."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -8,8 +8,6 @@ A run knows its sources by their paths, so the tag tells them apart. It comes fr
 hash would confirm a guess at the path. Only a model's alias keeps its name.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

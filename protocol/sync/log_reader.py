@@ -4,8 +4,6 @@ Every commit must be signed by a majority of its roster and follow from its pare
 from stalling the reader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

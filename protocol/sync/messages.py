@@ -1,7 +1,5 @@
 """The requests, responses and size limits of the sync protocol, as specified in docs/spec/sync.md."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

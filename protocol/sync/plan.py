@@ -1,7 +1,5 @@
 """The parts of a sync plan, which :mod:`.planner` finds and :mod:`.fetcher` follows."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 

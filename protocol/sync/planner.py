@@ -5,8 +5,6 @@ The planner asks several peers for their heads (:mod:`.head_poll`), and reads th
 itself, or a checkpoint whose digest the next commit attests.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace

@@ -6,8 +6,6 @@ of that rate while its own round is in flight, so that joining peers never starv
 it sends :class:`Wait`, so that throttling does not look like a failure.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """What an organiser publishes about a run. The command line imports this, so it loads nothing heavy."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass

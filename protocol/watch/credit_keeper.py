@@ -1,7 +1,5 @@
 """Keeps a state folder's credits up to date, and exchanges them over ``credits/1`` (docs/spec/credits.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -5,8 +5,6 @@ A :class:`Ledger` moves a tally to another commit, along the commits that the fo
 tokens of its whole chain, so a tally shows whether it is complete.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections import Counter

@@ -1,7 +1,5 @@
 """The serving side of ``watch/1``: summarises a peer's events for the monitors that poll it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -3,8 +3,6 @@
 The page itself cannot spare its own machine the link, because a tunnel brings every visitor from there.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import Sequence

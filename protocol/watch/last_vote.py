@@ -1,7 +1,5 @@
 """``last-vote/1``, by which ``atoll status`` learns of a divergence whose nodes have left (docs/spec/watch.md)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 

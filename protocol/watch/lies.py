@@ -3,8 +3,6 @@
 :mod:`atoll.protocol.averaging.proofs` defines a proof, and :mod:`.proof_keeper` collects them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Iterable, Mapping

@@ -1,7 +1,5 @@
 """The files of a run's private link, in a server's state folder and beside a signed manifest."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

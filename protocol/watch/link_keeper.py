@@ -1,7 +1,5 @@
 """Keeps a server's private link, and serves ``link/1``, over which it gets a new one (docs/spec/private-link.md)."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable
 from pathlib import Path

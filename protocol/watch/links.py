@@ -1,7 +1,5 @@
 """What a node reports about its link, and how ``atoll status`` and the web page present it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """The requests, responses and limits of ``watch/1``, as specified in docs/spec/watch.md."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from typing import Annotated

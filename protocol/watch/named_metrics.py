@@ -1,7 +1,5 @@
 """The limits of the metrics that users name, which a peer publishes by logging a ``metrics`` event."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``outlook/1``, with which a server tells others when it expects its run to end (docs/spec/watch.md)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Annotated

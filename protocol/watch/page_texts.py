@@ -1,7 +1,5 @@
 """Copies what the organiser publishes on one server's page to the others, over ``about/1`` (docs/spec/watch.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """``prompts/1``: the owner replaces the prompts that a server's observer answers (docs/spec/watch.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -1,7 +1,5 @@
 """The prompts that an organiser gives an observer. The command line imports this, so it loads nothing heavy."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -1,7 +1,5 @@
 """Keeps proofs of lies, brings them to the bootstrap peers, and learns of others there (docs/spec/archive.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

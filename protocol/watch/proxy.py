@@ -5,8 +5,6 @@ identity. Its key therefore vouches for that identity to a bootstrap peer, which
 and gives it the run's outlook.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

@@ -5,8 +5,6 @@ multiaddress names a bootstrap peer and ends with its peer id. The address needs
 invitation is a run address with ``+<ticket>`` after the run id.
 """
 
-from __future__ import annotations
-
 import codecs
 import ipaddress
 import json

@@ -8,8 +8,6 @@ This module defines the record. :mod:`atoll.protocol.storage.anchor_proofs` stor
 :mod:`atoll.protocol.sync.anchor_gossip` distributes it.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 from typing import Protocol as Interface
 

@@ -4,8 +4,6 @@ A box's id is the peer id of its first node, whose key signs a :class:`Pass` for
 that node shows it itself. No peer can therefore join another's box, or draw another into its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Tells from a peer's record how others can connect to it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Literal
 

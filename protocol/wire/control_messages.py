@@ -1,7 +1,5 @@
 """The small one-way messages with which peers coordinate rounds (stream protocol ``control/1``)."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -1,7 +1,5 @@
 """The data position of a chain whose peers lease from their own ranges (:mod:`atoll.protocol.rules.allotments`)."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

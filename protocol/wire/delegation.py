@@ -4,8 +4,6 @@ Peers that know only the owner's anchors would reject a delegated one, so it has
 and never appears in a peer record.
 """
 
-from __future__ import annotations
-
 import base64
 from typing import Annotated, NamedTuple
 

@@ -4,8 +4,6 @@ A peer is a libp2p identity with an Ed25519 key. Its peer id is the protobuf-enc
 multihash, written in base58. A signature can therefore be verified from the peer id alone (docs/spec/records.md).
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

@@ -1,7 +1,5 @@
 """The file in a server's state folder that says where its own machine reaches it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path

@@ -5,8 +5,6 @@ Integers take their shortest form and floats are float64. The encoding is canoni
 ids and signatures cover exactly those bytes (:func:`encode`). The array of a control message starts with its tag.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """What one peer has learned from the passes that others have shown to it. :func:`.box.remember_box` verifies them."""
 
-from __future__ import annotations
-
 MAX_REMEMBERED = 1 << 16
 """The most nodes whose boxes a peer remembers."""
 

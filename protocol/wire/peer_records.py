@@ -4,8 +4,6 @@ Each peer publishes one record, with its peer id as the subkey, under one of a f
 stores or reads a record checks that its owner signed it.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import OrderedDict
 from collections.abc import Callable

@@ -6,8 +6,6 @@ that a browser sends over plain http opens neither a node's exchange nor the tic
 The keys are symmetric, so whoever has the link can also pose as the page.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import secrets

@@ -5,8 +5,6 @@ Identities are free, so an attacker can fill any bucket. In a full bucket, a new
 half that arrived last. Long-standing peers therefore stay, and an attacker cannot lock out newcomers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 

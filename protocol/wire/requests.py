@@ -3,8 +3,6 @@
 The side that asks closes the stream. The other side waits for that, because its reply could otherwise be lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ Each stream costs memory, a task and a file descriptor, while identities are fre
 peers could use up the capacity that the members of the current round need.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 A manifest has no date, so its signature alone cannot tell an owner's next run from an old or an unrelated one.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Sequence
 from pathlib import Path

@@ -5,8 +5,6 @@ key signs a :class:`Claim` for one peer id. A bootstrap peer that the ticket or 
 :class:`Badge`, which dates the claim. No check here reads a clock, so all peers agree on its result at all times.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import re

@@ -3,8 +3,6 @@
 This module defines their encoding and signatures. :mod:`atoll.protocol.rules.phases` decides which ones are valid.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, NamedTuple
 
 import msgspec

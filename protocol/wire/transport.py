@@ -5,8 +5,6 @@ memory under a virtual clock. The same protocol code runs on both, because it us
 randomness only from its transport.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -4,8 +4,6 @@ Exit codes: 0 success, 1 bug, 2 usage, 3 manifest or config, 4 address or networ
 7 resources (port, disk, device), 8 version, 130 Ctrl-C.
 """
 
-from __future__ import annotations
-
 import sys
 
 from . import early, streams

@@ -3,8 +3,6 @@
 Only atoll's own loggers are switched on, because those of HTTP libraries print headers and signed URLs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -4,8 +4,6 @@ Importing a command takes a second, or several on a busy machine. A signal durin
 without a traceback, and with the same exit code that it would give later.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Adds packages to this copy of atoll, and spells the commands that a message recommends for its installation."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import shlex

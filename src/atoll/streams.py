@@ -3,8 +3,6 @@
 A stream may be closed, its terminal may disappear or be paused, and its encoding may lack some characters.
 """
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """Makes Ctrl-Z suspend a command's children too. They have sessions of their own, so the terminal does not."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -8,8 +8,6 @@ same for one seed; what it meets is not, for processes keep no virtual time.
 Namespaces need root; without them all live on 127.0.0.1, and every link is a relay in this process. Linux only.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

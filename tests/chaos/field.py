@@ -1,7 +1,5 @@
 """The swarm under fire: slots for nodes, each with one process after another, and the faults that strike them."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

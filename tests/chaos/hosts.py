@@ -1,7 +1,5 @@
 """Where nodes of a chaos run live: each in a network namespace of its own, behind a link that can be cut."""
 
-from __future__ import annotations
-
 from bench.support.network import Network, Unavailable, _run
 
 __all__ = ["Hosts", "Unavailable"]

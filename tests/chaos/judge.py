@@ -1,7 +1,5 @@
 """What a chaos run came to, from what its nodes wrote: event logs, commits, exported parameters."""
 
-from __future__ import annotations
-
 import json
 import statistics
 from collections import Counter, defaultdict

@@ -11,8 +11,6 @@ median, against twice a round without faults, plus T. Exit code 1 when a promise
 same in a simulated swarm, where only the protocol takes time.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -6,8 +6,6 @@ an order for it (:class:`Order`). Whoever is first to be where an order says tak
 is over in a tenth of a second, and no signal from outside hits a phase of it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -4,8 +4,6 @@ A host listens on a port that it tells nobody, and announces its relay's. Who di
 dials from, so a relay knows both ends of every connection, and holds back what a cut or narrow link would.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

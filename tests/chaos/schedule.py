@@ -1,7 +1,5 @@
 """What happens to whom and when: drawn from the seed before anything starts, whatever the run does meanwhile."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

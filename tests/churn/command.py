@@ -1,7 +1,5 @@
 """Runs the seeds of ``python -m tests.churn`` in one or more processes, and records their results."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

@@ -1,7 +1,5 @@
 """Draws a swarm of volunteers at home: their speeds, links and routers, and the relay that connects them."""
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import dataclass, field

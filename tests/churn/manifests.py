@@ -1,7 +1,5 @@
 """Makes the manifest of a seed: that of a new run, or with ``--unplanned`` one that has only the named features."""
 
-from __future__ import annotations
-
 import math
 from functools import lru_cache
 from typing import Any

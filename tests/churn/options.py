@@ -1,7 +1,5 @@
 """The options of ``python -m tests.churn``."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The figures of one seed, and the line that reports them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Named runs at their real scale: real models, cards and links, with the settings that ``atoll host`` plans."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """The two scores of a seed: how much of the present compute is merged, and how long the budget takes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from ..simulated.fairness import averaged_by_commit

@@ -1,7 +1,5 @@
 """Draws the settings of a seed from the command's options."""
 
-from __future__ import annotations
-
 import argparse
 import random
 from dataclasses import asdict

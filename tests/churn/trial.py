@@ -1,7 +1,5 @@
 """Runs the swarm of one seed under faults, and checks it."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -5,8 +5,6 @@ functions of ``torch.cuda``. The guard has to be loaded before torch, so the dev
 call :func:`install` first, or start the process with :func:`environment`. This module does not import torch.
 """
 
-from __future__ import annotations
-
 import ctypes
 import hashlib
 import importlib.metadata

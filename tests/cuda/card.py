@@ -1,7 +1,5 @@
 """The state of the simulated card: what kind it is, what it holds, and the work that it has done."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from collections import Counter

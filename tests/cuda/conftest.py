@@ -3,8 +3,6 @@
 Their arguments travel to that process, so they can use parameters and folders, but not ``monkeypatch``.
 """
 
-from __future__ import annotations
-
 import importlib
 import multiprocessing
 import os

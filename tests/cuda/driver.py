@@ -1,7 +1,5 @@
 """The functions of ``torch.cuda`` for the simulated card."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import sys

@@ -1,7 +1,5 @@
 """Counts the work of training steps on the simulated card, for the tests and for ``bench.simulated_gpu``."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from dataclasses import replace

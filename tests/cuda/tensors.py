@@ -3,8 +3,6 @@
 Autocast and autograd act above this layer, so they are torch's own and take their CUDA paths.
 """
 
-from __future__ import annotations
-
 import functools
 
 import torch

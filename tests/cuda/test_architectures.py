@@ -1,7 +1,5 @@
 """The calculated memory of architectures whose blocks keep other tensors than Llama's."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

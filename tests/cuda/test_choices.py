@@ -1,7 +1,5 @@
 """What a trainer chooses on the simulated card: its precision, and the memory for a larger share of the batch."""
 
-from __future__ import annotations
-
 import os
 from unittest import mock
 

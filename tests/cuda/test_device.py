@@ -1,7 +1,5 @@
 """The simulated device itself: the other tests rely on what it refuses and on what it counts."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Lanes with stages in float16, alone and among other cards."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """One rank of eight on the simulated device. torch's fake process group stands in for the others and for NCCL."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Training on the simulated device: its results against the CPU's, and its work against a plain loop's."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import numpy as np

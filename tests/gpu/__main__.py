@@ -3,8 +3,6 @@
 Each check is a pytest process of its own, because a CUDA error spoils a process and a hang has to be ended.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The checks of ``make test-gpu`` that no other test makes. Each records a ``detail`` for the table."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

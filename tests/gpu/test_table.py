@@ -1,7 +1,5 @@
 """The runner of ``make test-gpu``, without a GPU."""
 
-from __future__ import annotations
-
 import os
 from types import SimpleNamespace
 

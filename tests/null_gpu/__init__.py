@@ -3,8 +3,6 @@
 A process gets the card if it is started with :func:`environment`. This module does not import torch.
 """
 
-from __future__ import annotations
-
 import ctypes
 import hashlib
 import importlib.metadata

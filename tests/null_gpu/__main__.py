@@ -1,7 +1,5 @@
 """Runs the checks of the null GPU on each kind of card, or else Python with the arguments after `--`."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

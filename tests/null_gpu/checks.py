@@ -1,7 +1,5 @@
 """The checks of ``make test-null-gpu``. Models have their real widths, but few layers."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """Builds learners of real sizes on the null GPU and counts their steps, for checks and ``bench.step.null_gpu``."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os

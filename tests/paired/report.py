@@ -1,7 +1,5 @@
 """Pairs the outcomes of two sides seed by seed, and writes the table."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from statistics import fmean

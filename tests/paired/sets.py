@@ -1,7 +1,5 @@
 """The sets of seeds on which two commits are compared."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The results of one side of a comparison, from a run of its seeds or from a file."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Joins the product of a commit with the simulator of the working tree, so that one simulator judges both sides."""
 
-from __future__ import annotations
-
 import io
 import subprocess
 import tarfile

@@ -1,7 +1,5 @@
 """Shared pytest setup for the tests with real processes."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

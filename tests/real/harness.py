@@ -4,8 +4,6 @@ Nothing here waits by the clock: :func:`until` waits for something that is named
 machine, which the functions that wait multiply by the factor of ``tests/support/slowness.py``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import json

@@ -4,8 +4,6 @@ Processes are identified by a marker in their environment, which all descendants
 Unrelated processes on the machine are therefore never reported as leaks or ended.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Network namespaces for tests: a rate-limited loopback, and home networks behind NAT. They need Linux and root."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import subprocess

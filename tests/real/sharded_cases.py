@@ -3,8 +3,6 @@
 Rank 0 runs every case on a sharded learner and on a plain one, and writes what it found to ``FOLDER/found.json``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import json

@@ -3,8 +3,6 @@
 Commands that may use the network run in processes of their own, and the others in this one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

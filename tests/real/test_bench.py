@@ -1,7 +1,5 @@
 """Runs the benchmarks on tiny inputs, and checks their output but not their speed."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

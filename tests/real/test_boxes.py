@@ -1,7 +1,5 @@
 """Real boxes: one command that runs a node for each of several CPU processes."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A smoke test of the chaos harness and its user-space link relay, with one kill, one stop and one cut."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """``atoll compare`` from the command line: it trains in separate processes and resumes after an interruption."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

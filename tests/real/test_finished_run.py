@@ -1,7 +1,5 @@
 """What nodes do when the run is over."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from pathlib import Path

@@ -5,8 +5,6 @@ stalled, doubled and oversized streams. All run in one swarm, one after the othe
 the others must complete.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Real runs still print every recorded field of ``--json``, of events, of the web routes and of the metrics."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import sys

@@ -1,7 +1,5 @@
 """Kills real processes of one swarm in turn, by role and round phase. ``tests/chaos/moments.py`` runs all cases."""
 
-from __future__ import annotations
-
 import signal
 import sys
 import time

@@ -1,7 +1,5 @@
 """A run of 32 real nodes. With more than 24 peers, the DHT searches instead of asking everybody."""
 
-from __future__ import annotations
-
 import signal
 import sys
 import time

@@ -4,8 +4,6 @@ The tests share one endless run. Nodes ``a`` and ``b`` are never touched, and th
 restarted. Each test leaves the run as it found it, or with more nodes, so any test can run alone.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

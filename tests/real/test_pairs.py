@@ -1,7 +1,5 @@
 """Several devices and the relay together with every other feature, on real nodes behind NAT. This needs root."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """A real node that its owner pauses."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

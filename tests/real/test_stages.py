@@ -1,7 +1,5 @@
 """Real nodes that each hold one stage of a model."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

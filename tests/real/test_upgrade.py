@@ -1,7 +1,5 @@
 """Runs of earlier releases continue from their last weights, with real processes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

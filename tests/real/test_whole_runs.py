@@ -3,8 +3,6 @@
 They are separate from the tests that share an endless run, whose trainers would compete with them for the cores.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Starts commands and peers, and collects their JSON output, events and web routes."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Describes JSON values by their fields, and finds the fields that later values have lost."""
 
-from __future__ import annotations
-
 import re
 
 KINDS = {str: "string", int: "number", float: "number", bool: "boolean", dict: "object", list: "array"}

@@ -4,8 +4,6 @@ That is ``atoll.__all__``, the attributes that the supported classes assign to `
 fields, and the services of the Compose files. ``tests/unit/releases/test_recorded_api.py`` reads the result.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 import sys

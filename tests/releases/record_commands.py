@@ -3,8 +3,6 @@
 ``tests/unit/releases/test_recorded_commands.py`` compares the record with the current code.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 import re

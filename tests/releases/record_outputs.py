@@ -4,8 +4,6 @@ Each run leaves its files in ``FOLDER/RUN``. The fields of its output are writte
 to ``tests/fixtures/interface/outputs/``.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

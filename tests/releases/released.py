@@ -1,7 +1,5 @@
 """The oldest and the two newest releases of atoll, whose real runs tests/real/test_upgrade.py continues."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 ``record_outputs`` records the fields of their output, and ``tests/real/test_json_outputs.py`` compares with the record.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

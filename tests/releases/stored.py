@@ -1,7 +1,5 @@
 """Reads and hashes stored files, for comparison with the ``expected.json`` of a release."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from pathlib import Path

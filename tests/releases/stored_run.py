@@ -3,8 +3,6 @@
 Only the trainers are simulated. The private keys of the fixtures are not stored, so :class:`StandIns` signs for them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

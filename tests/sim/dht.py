@@ -1,7 +1,5 @@
 """The records of the simulated DHT, and which hosts store them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from atoll.protocol.wire.transport import PeerId

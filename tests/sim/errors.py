@@ -1,7 +1,5 @@
 """The error of the simulator itself."""
 
-from __future__ import annotations
-
 from atoll.protocol.base.errors import AtollError
 
 

@@ -6,8 +6,6 @@ Faults can be listed explicitly or drawn from a seed::
     inject(network, *random_faults(random.Random(1), list(network.hosts), until=3600.0, every=60.0))
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

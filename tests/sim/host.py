@@ -1,7 +1,5 @@
 """A simulated machine, and the Transport and DHT view that its program uses."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

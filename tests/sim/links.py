@@ -7,8 +7,6 @@ transmission times of the uplink and the downlink overlap instead of adding up. 
 and their traffic with each other bypasses them.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import deque

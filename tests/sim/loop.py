@@ -9,8 +9,6 @@ process, and every task and timer that the process creates inherits it. The call
 SIGSTOP. Those of a killed process never run again, not even ``finally`` blocks, as with SIGKILL.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

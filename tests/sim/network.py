@@ -22,8 +22,6 @@ Computation takes no time unless ``offload_seconds`` is given. There is no globa
 networks.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Coroutine, Iterable, Mapping

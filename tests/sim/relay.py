@@ -5,8 +5,6 @@ the relay's rate, and each takes two of its streams until it has been idle for :
 among busy streams rather than circuits, and the seconds that a real caller spends on a failed punch are left out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 

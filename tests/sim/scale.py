@@ -1,7 +1,5 @@
 """Lets a small model stand for a large one on the simulated network."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """A signer that is fast enough for simulations, and has no place outside them."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from blake3 import blake3

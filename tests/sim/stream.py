@@ -4,8 +4,6 @@ A stream holds at most one window of bytes that were sent but not yet read. A re
 frame consumes its bytes as they arrive, so a frame may be larger than the window.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """A hash of everything that happens in a simulation, used to check that runs are reproducible."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from typing import Any

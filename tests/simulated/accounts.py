@@ -1,7 +1,5 @@
 """Time accounting for a simulated swarm, and checks of the protocol's guarantees over a whole run."""
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_right
 from collections import Counter

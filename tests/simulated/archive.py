@@ -1,7 +1,5 @@
 """An archive for a simulated swarm, and checks of its guarantees."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from functools import partial

@@ -1,7 +1,5 @@
 """A stand-in for a model, whose steps are a few vector sums. Audits can tell its honest updates from others too."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A simulated swarm that trains a real model, with a server and an auditor. No random fault strikes the server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

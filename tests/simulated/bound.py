@@ -8,8 +8,6 @@ One case gets more time: a peer that has no head yet, and has read that others h
 of its own.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass

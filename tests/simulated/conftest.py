@@ -1,7 +1,5 @@
 """Shared pytest setup for the tests of simulated swarms."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 

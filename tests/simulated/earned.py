@@ -1,7 +1,5 @@
 """A simulated run whose seats are earned: servers with gates, and peers that join by ticket."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from blake3 import blake3

@@ -1,7 +1,5 @@
 """Checks that a run without faults blames nobody, and that it trains its budget."""
 
-from __future__ import annotations
-
 from atoll.protocol.rules.counting.contributions import contributed
 from atoll.protocol.wire.messages import hash_of
 

@@ -1,7 +1,5 @@
 """Injects a schedule of faults into a simulated swarm, and undoes each after its time."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Iterable

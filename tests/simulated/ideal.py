@@ -5,8 +5,6 @@ tokens. A peer's work counts as far as its uplink carries an update in that time
 averages. Neither aborts nor deadlines can lower this ideal, and an empty commit earns nothing against it.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A simulated island that trains by cheap arithmetic under the virtual clock and records every sample that it uses."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from bisect import bisect_right

@@ -1,7 +1,5 @@
 """A run with pipeline stages on the simulated network, with a fake model that audits every step."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Simulated islands that train a real model with the node's learner, honestly or not, under the virtual clock."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path

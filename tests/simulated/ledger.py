@@ -1,7 +1,5 @@
 """A ledger of sample ranges and their owners, in which no sample unit may appear twice."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from typing import Any
 

@@ -4,8 +4,6 @@
 ``--cost`` what they add to an honest round.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

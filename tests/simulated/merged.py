@@ -3,8 +3,6 @@
 They are recomputed from the contributions in float64, with the documented formulas and none of the protocol's code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction

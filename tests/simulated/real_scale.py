@@ -1,8 +1,6 @@
 """Simulates a run at its real scale: links have real rates, and a byte of the small model weighs as much as the bytes
 of the real model that it stands for. Everything else in a frame keeps the size that it has in a real run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Runs the peers of a simulated host as a node does, so that it stands by, rotates and pauses through ``Rest``."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from types import SimpleNamespace

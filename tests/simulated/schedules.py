@@ -1,7 +1,5 @@
 """Draws schedules of faults. A schedule follows from its seed alone, so it is the same for every version of atoll."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

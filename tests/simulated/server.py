@@ -1,7 +1,5 @@
 """The server of a simulated run as ``atoll host`` starts it: it states its relay's rate, and helps with the rounds."""
 
-from __future__ import annotations
-
 from atoll.protocol.base.disk import MemoryDisk
 from atoll.protocol.base.rates import Caps
 from atoll.protocol.engine.peer import Peer, PeerConfig

@@ -6,8 +6,6 @@ keep their size, so they weigh far too much. Only the plain swarms of older prot
 simulated with :mod:`.real_scale`.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 from collections.abc import Iterator, Mapping

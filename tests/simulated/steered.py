@@ -1,7 +1,5 @@
 """A simulated run whose owner changes it: peers follow the phases, and each phase is judged like a run of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """Tracks which peers of a simulated swarm could not take part, as seen by the network, whatever caused the fault."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 

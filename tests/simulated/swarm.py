@@ -1,7 +1,5 @@
 """A whole swarm on the simulated network, with checks of the protocol's invariants."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Every pair of features trains or is refused by name. Real models learn here, on the simulated network."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from functools import partial

@@ -1,7 +1,5 @@
 """A simulated swarm that admits its peers by ticket."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ The ledger looks at every island at regular moments. Afterwards it follows each 
 commits of the final chain. It reads the islands, the rosters and the commits, and nothing that a peer says of itself.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections import Counter, defaultdict

@@ -1,8 +1,6 @@
 """Long looks at single promises: ``python -m tests.soak NAME``. Each prints what it measured, and ends with exit code 1
 when the promise did not hold. They start real p2p daemons on 127.0.0.1, or in network namespaces of their own."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Hundreds of rounds that fail over a narrow link: nobody's memory grows."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

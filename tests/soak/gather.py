@@ -1,7 +1,5 @@
 """Four peers start together with one seed: each must list all four within 30 s, again and again."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import tempfile

@@ -1,7 +1,5 @@
 """Heartbeats survive a payload that fills a slow link for minutes."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import tempfile

@@ -1,7 +1,5 @@
 """Peers of a small run that do nothing but know each other: the real transport, gate and directory, no training."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

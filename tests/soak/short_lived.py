@@ -1,7 +1,5 @@
 """A bootstrap peer that sees a thousand peers come and go keeps answering, and forgets those that went."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

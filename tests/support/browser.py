@@ -1,7 +1,5 @@
 """Opens pages in headless Chromium, and starts monitor processes for generated runs."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Short chats in a long context."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from atoll.node.data.samples import PADDING, Batch

@@ -1,7 +1,5 @@
 """A stand-in for NVIDIA's library NVML, below the real binding ``pynvml``. It follows the API reference."""
 
-from __future__ import annotations
-
 import ctypes
 import time
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Pretends a CPU with instructions for bfloat16, whatever this one has. The products are still emulated."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from unittest import mock

@@ -1,7 +1,5 @@
 """Reads the files that a node writes with ``--keep-contributions``."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Made-up text in Hangul, whose words are as unevenly frequent as a language's."""
 
-from __future__ import annotations
-
 import random
 
 

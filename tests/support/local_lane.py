@@ -1,7 +1,5 @@
 """A lane whose stages take turns in one process, for tests and benchmarks of what a lane learns."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import msgspec

@@ -1,5 +1,3 @@
 """The environment of a machine without UTF-8."""
 
-from __future__ import annotations
-
 ASCII_LOCALE = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0", "PYTHONIOENCODING": ""}

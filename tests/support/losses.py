@@ -1,7 +1,5 @@
 """The loss of a network on a tensor of tokens."""
 
-from __future__ import annotations
-
 from atoll.node.models.device_batch import DeviceBatch
 from atoll.node.models.loss import next_token_loss
 

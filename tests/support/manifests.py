@@ -1,7 +1,5 @@
 """Makes a complete manifest from keyword arguments, for tests and benchmarks."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

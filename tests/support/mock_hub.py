@@ -1,7 +1,5 @@
 """A local imitation of the parts of the Hugging Face Hub's HTTP API that huggingface_hub uses for downloads."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """A local imitation of the Hub's routes for uploading a model, with Git LFS for the weights."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib

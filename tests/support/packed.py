@@ -1,7 +1,5 @@
 """Random examples that are packed into sequences, for the tests of what must keep them apart."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

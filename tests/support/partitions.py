@@ -1,7 +1,5 @@
 """The partitions of a roster without a relay or helpers, from its members' stated bandwidths."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from atoll.protocol.rules.load_balancing import believed, shares

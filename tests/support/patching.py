@@ -1,7 +1,5 @@
 """Replaces a function of an object in a way that a renaming cannot disarm."""
 
-from __future__ import annotations
-
 
 def override(owner, name, function):
     """Replace an existing attribute. A plain assignment would add a new one after a renaming, and change nothing."""

@@ -1,7 +1,5 @@
 """Programs that a test starts as a PC's owner would, and stand-ins for the programs of a system."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The source files of the packages, and what they import."""
 
-from __future__ import annotations
-
 import ast
 import functools
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tiny Hugging Face models and a tokenizer, built locally so that tests download nothing."""
 
-from __future__ import annotations
-
 import random
 
 import torch

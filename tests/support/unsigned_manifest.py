@@ -1,7 +1,5 @@
 """Builds a manifest directly, without a draft, a model or data."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A small run for tests: a manifest, its signers, and commits with real chunks, votes and states."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import numpy as np

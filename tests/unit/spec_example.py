@@ -1,7 +1,5 @@
 """The signers and the manifest of the specification's examples."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from atoll.protocol.diloco.global_state import GlobalState

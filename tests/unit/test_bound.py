@@ -1,7 +1,5 @@
 """The judge of the bound on the next commit, with planted stalls."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import pytest

@@ -1,7 +1,5 @@
 """The judge of the chaos runs finds what is wrong, when something is."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests of the files in docker/: the entrypoint, the health check, the compose files and the Dockerfile."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

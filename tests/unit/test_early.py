@@ -1,7 +1,5 @@
 """A signal while Python still reads what a command needs: in processes of their own, at imports that are named."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """No two source files import each other, directly or through others, in functions and for type checking included."""
 
-from __future__ import annotations
-
 import graphlib
 
 from ..support.source_tree import INSTALLED, PACKAGES, imports, sources

@@ -1,7 +1,5 @@
 """The import directions between packages, and what the protocol may take from the machine."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

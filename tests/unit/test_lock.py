@@ -1,7 +1,5 @@
 """The lock of the dependencies, what is generated from it, and the check of an installation against it."""
 
-from __future__ import annotations
-
 import os
 import re
 import runpy

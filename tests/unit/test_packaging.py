@@ -1,7 +1,5 @@
 """Tests of the packaging: the layout, the declared dependencies, the Makefile and the CI scripts."""
 
-from __future__ import annotations
-
 import importlib
 import importlib.metadata
 import json

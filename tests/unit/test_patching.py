@@ -1,7 +1,5 @@
 """A test that replaces a private name must fail once that name is gone, instead of passing without its fault."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import re

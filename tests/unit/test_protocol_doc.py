@@ -3,8 +3,6 @@
 ``python -m tests.unit.test_protocol_doc`` prints the block of vectors as it stands in the document.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from pathlib import Path

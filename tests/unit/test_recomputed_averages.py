@@ -1,7 +1,5 @@
 """The judge of averages finds what is wrong with them, when something is; and what it judges by is written down."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The links in user space of the chaos runs: what is cut carries nothing, what is mended carries all of it."""
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

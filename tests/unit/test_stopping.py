@@ -1,7 +1,5 @@
 """A process that was stopped does nothing more: none of its threads does."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """What a command prints to: nobody, a terminal that has gone, an encoding that lacks letters."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

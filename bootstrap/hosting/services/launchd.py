@@ -1,7 +1,5 @@
 """Writes an agent for launchd, which runs a user's services on macOS."""
 
-from __future__ import annotations
-
 import os
 import plistlib
 import shlex

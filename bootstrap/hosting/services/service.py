@@ -1,7 +1,5 @@
 """Writes the files with which systemd, launchd or Docker Compose resumes a server or a node, for ``--service``."""
 
-from __future__ import annotations
-
 import getpass
 import glob
 import json

@@ -3,8 +3,6 @@
 Each file ends with the checksum of what atoll wrote. That shows whether it has been edited, and from which text.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

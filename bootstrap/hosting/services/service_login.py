@@ -1,7 +1,5 @@
 """Decides how a service gets its token for the Hugging Face Hub, so that a login is still renewed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

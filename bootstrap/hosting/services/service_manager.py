@@ -1,7 +1,5 @@
 """Finds out whether this machine can run a service, and for how long."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

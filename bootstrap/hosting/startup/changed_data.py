@@ -1,7 +1,5 @@
 """Notices that the organiser has changed a run's data, and names the ways to train on it."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import time

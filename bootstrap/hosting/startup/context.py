@@ -1,7 +1,5 @@
 """What the steps of a server's start share."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass

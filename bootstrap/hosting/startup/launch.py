@@ -1,7 +1,5 @@
 """Turns a server that is ready into the processes to start now, or into a service that starts them later."""
 
-from __future__ import annotations
-
 import math
 import os
 import time

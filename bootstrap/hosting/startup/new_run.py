@@ -1,7 +1,5 @@
 """Puts a run into a server's folder: from a signed manifest, from another server, or from a plan."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

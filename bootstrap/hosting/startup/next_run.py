@@ -1,7 +1,5 @@
 """``atoll host --after``: starts a run with the key and the URL of an earlier one, and signs that it comes next."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Decides whether a server runs an observer, and whether that can evaluate, answer prompts and publish."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import replace
 

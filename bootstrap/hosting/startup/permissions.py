@@ -1,7 +1,5 @@
 """Gives a server its permissions to anchor, pause and measure its run, while the owner's key is on the machine."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 from pathlib import Path

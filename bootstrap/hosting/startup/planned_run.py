@@ -1,7 +1,5 @@
 """Plans and signs a new run in a server's folder, as ``atoll plan -o`` and ``atoll manifest sign`` would."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Gives a server the private link of its run."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

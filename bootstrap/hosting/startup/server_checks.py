@@ -1,7 +1,5 @@
 """Works out a server's options, and checks them and its ports before anything slow begins."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from dataclasses import replace

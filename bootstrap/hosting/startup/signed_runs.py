@@ -1,7 +1,5 @@
 """Finds what an owner has signed with ``atoll host --after`` before, since followers may be in any of those runs."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The steps from the options of ``atoll host`` to a server that can start, in their order."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from dataclasses import dataclass, replace

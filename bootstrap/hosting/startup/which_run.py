@@ -1,7 +1,5 @@
 """Checks that the options name one run, and that the state folder holds no other."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

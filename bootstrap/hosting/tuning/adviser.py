@@ -1,7 +1,5 @@
 """Looks now and then whether a hosted run is worth tuning, and tells its tuner, or the terminal and the page."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import time

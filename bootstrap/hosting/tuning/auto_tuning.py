@@ -1,7 +1,5 @@
 """Sets up a server's automatic tuning: the permission in a new manifest, the run's date, and what is said of both."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import time

@@ -4,8 +4,6 @@ Its arguments are ``@FILE`` with the run's address, the server's ``identity.key`
 JSON. It prints a :class:`.tuner.Outcome`.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

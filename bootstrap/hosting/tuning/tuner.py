@@ -3,8 +3,6 @@
 All that it remembers across a restart is in the run's phases, apart from the notes that it has told.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence

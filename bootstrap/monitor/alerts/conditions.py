@@ -1,7 +1,5 @@
 """The conditions of a run that need its organiser, as a pure function of the monitor's view."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Each of its services calls ``requests`` in its own way, so the limit is added where all those calls meet.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import re

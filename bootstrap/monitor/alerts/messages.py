@@ -1,7 +1,5 @@
 """Words the notifications. They are plain text, and all text from peers has passed :func:`.conditions.inert`."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -3,8 +3,6 @@
 A URL holds a token or a password, so no error, warning or log quotes it. A receiver is named by its number and service.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -1,7 +1,5 @@
 """Finds the outer step to which a run must go back to lose the unchecked work of members that have failed audits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from atoll.protocol.audit.records import TrackRecord

@@ -1,7 +1,5 @@
 """Turns conditions into alerts that begin and end, at a rate that no flapping or lying can raise."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 from dataclasses import replace

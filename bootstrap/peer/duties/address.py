@@ -1,7 +1,5 @@
 """Tells the organiser the run address, and how others join with it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Gives strangers their seats, in a run where those are earned."""
 
-from __future__ import annotations
-
 from atoll.protocol.audit.gate import Gate
 from atoll.protocol.membership.admission import TicketAdmission
 

@@ -1,7 +1,5 @@
 """Serves the files that the run's phases pin, and its data."""
 
-from __future__ import annotations
-
 from ..server import Server
 from ..sharing import awaits_local_data, missing_files, unshared_data
 

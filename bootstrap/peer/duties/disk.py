@@ -1,7 +1,5 @@
 """Tells the organiser in time that the server's disk will not hold the run."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -1,7 +1,5 @@
 """Serves what a newcomer or an export asks for first."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from atoll.protocol.archive.results import serve_results

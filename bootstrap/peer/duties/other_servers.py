@@ -1,7 +1,5 @@
 """Checks the servers of ``--peer``, and tells the organiser how to remove one that is lost."""
 
-from __future__ import annotations
-
 import asyncio
 
 from atoll.protocol.base.errors import WrongRun

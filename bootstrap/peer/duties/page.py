@@ -1,7 +1,5 @@
 """Serves the run's web page from a bootstrap peer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

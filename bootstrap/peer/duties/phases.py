@@ -1,7 +1,5 @@
 """Serves each phase of the run in turn, with the archive if there is one."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Logs the server's traffic and peers, which shows that it is alive."""
 
-from __future__ import annotations
-
 import asyncio
 
 from ..server import Server

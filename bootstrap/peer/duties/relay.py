@@ -4,8 +4,6 @@ The relay copies encrypted bytes between two streams. docs/spec/relay.md specifi
 :mod:`atoll.protocol.libp2p.nat.relay` implements the peers' side.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

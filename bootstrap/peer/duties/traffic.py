@@ -1,7 +1,5 @@
 """Adds up the bytes that a server has moved for its run, over all its starts, and follows its limits."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -3,8 +3,6 @@
 A table that seems to have answers is either read with them or refused. It is never trained as its questions alone.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shlex

@@ -4,8 +4,6 @@ Stored runs were read with it. ``\\d``, ``\\w``, ``str.lower``, ``str.isdigit`` 
 space and line breaks do not, so ``\\s``, ``strip``, ``split`` and ``splitlines`` need no replacement.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -3,8 +3,6 @@
 The choices follow the question on lines such as "B. The green one", and the answer is the right one of these lines.
 """
 
-from __future__ import annotations
-
 import re
 import string
 from collections.abc import Mapping, Sequence

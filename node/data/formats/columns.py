@@ -3,8 +3,6 @@
 The result is stored in the index, in the syntax of ``--columns``. A column of plain text is stored as its bare name.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any

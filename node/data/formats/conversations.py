@@ -1,7 +1,5 @@
 """Converts the turns and tools of OpenAI's and ShareGPT's formats into the form that chat templates expect."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

@@ -4,8 +4,6 @@ The index names the held-out rows by their digests, and no part trains on such a
 of their texts in the same way.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
 

@@ -3,8 +3,6 @@
 Tables are read through :mod:`.columns` and :mod:`.examples`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Turns a row of a fine-tuning format into an :class:`Example`, which does not depend on the tokenizer."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Reads the lists and objects that pandas and datasets write into a CSV cell, in Python's or numpy's spelling."""
 
-from __future__ import annotations
-
 import ast
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Finds the values inside the cells of a table, which ``--columns`` names as COLUMN.KEY."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any

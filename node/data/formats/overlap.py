@@ -1,7 +1,5 @@
 """Finds validation rows that also occur in the training data."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

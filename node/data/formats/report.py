@@ -1,7 +1,5 @@
 """Collects what a user should know about how the rows of a data set were used."""
 
-from __future__ import annotations
-
 import re
 
 import msgspec

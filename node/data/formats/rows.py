@@ -3,8 +3,6 @@
 Each reader yields one Python value for each row, and :data:`BROKEN` for a row that cannot be parsed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import itertools
@@ -22,7 +20,7 @@ from atoll.protocol.base.printable import printable
 from .characters import DIGIT, is_digits, lower
 from .streams import HEAD, Source, compression_of, damaged, open_bytes, open_text, plain_name
 
-BROKEN = object()
+BROKEN = sentinel("BROKEN")
 MAX_ROW = 1 << 24
 """Characters in the longest row. A longer row counts as broken."""
 BATCH_ROWS = 128

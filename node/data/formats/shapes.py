@@ -1,7 +1,5 @@
 """Rewrites the rows of other writers and services in the forms that :mod:`.examples` reads."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

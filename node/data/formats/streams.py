@@ -1,7 +1,5 @@
 """Opens a data file, or a byte range of one, as decompressed bytes or as decoded text."""
 
-from __future__ import annotations
-
 import bz2
 import codecs
 import contextlib

@@ -1,7 +1,5 @@
 """Reads files of token ids: plain little-endian arrays as nanoGPT writes them, or with the header of llm.c."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Says what the validation set costs to download, and when files are too large to mix."""
 
-from __future__ import annotations
-
 import math
 
 from atoll.node.models.data_config import MIX_MB, DataConfig

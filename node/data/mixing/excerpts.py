@@ -1,7 +1,5 @@
 """Chooses the excerpts that texts can spare for validation."""
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections import Counter

@@ -8,8 +8,6 @@ each place at which it starts. Fixed sets of files would need room for two sets 
 The order is evenly spaced instead of random, because eight random files of eight languages miss about three languages.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

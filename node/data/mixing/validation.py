@@ -1,7 +1,5 @@
 """Chooses validation data from the whole of a corpus: parts of many files, and excerpts from all over a long text."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -7,8 +7,6 @@ change (docs/spec/samples.md).
 This package may import the rest of ``atoll.node.data``, and ``atoll.node.models``.
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 from collections.abc import Sequence

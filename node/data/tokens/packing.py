@@ -1,7 +1,5 @@
 """Tokenises documents and examples, and marks the tokens without loss."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Iterable, Iterator

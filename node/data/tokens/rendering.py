@@ -5,8 +5,6 @@ including it ends. Its text is never searched for. This module runs untrusted te
 :mod:`.template_worker` uses it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import json

@@ -1,7 +1,5 @@
 """The parent's side of :mod:`.template_worker`: its messages, and the processes that share many conversations."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import signal

@@ -6,8 +6,6 @@ Each line from the parent is a list of :class:`~.template_pool.Request`, and is 
 :class:`~.template_pool.Rendered`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import resource

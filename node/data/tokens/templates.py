@@ -1,7 +1,5 @@
 """A run's chat template: where it comes from, and the tokens and loss mask that it gives a conversation."""
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import functools

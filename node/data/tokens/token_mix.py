@@ -4,8 +4,6 @@ A *token mix* is the moving average of how many of a step's predicted tokens fal
 buckets. It does not depend on the weights, so a divergence leaves it alone, while another language or source moves it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Turns text into token ids and back, either as bytes or with a Hugging Face tokenizer."""
 
-from __future__ import annotations
-
 import functools
 import json
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Encodes and decodes the activations and gradients of a lane on the trainer's device."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The device encoder of ``int8`` and ``int4``. :class:`.codecs_torch.Encoder` describes its functions."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 

@@ -8,8 +8,6 @@ torch.compile may fuse and reorder operations.
 The reducer and the outer step stay on the CPU, in the protocol's kernels.
 """
 
-from __future__ import annotations
-
 import importlib
 from typing import Any, Protocol, cast
 

@@ -1,7 +1,5 @@
 """The parent's side of encoding contributions on the trainer's device, and the check whether a run allows it."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 import weakref

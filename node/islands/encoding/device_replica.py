@@ -10,8 +10,6 @@ bytes per parameter of the round's fragment. Without overlap, a snapshot is need
 is then kept on the host if the device has no room.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress

@@ -1,7 +1,5 @@
 """The device encoder of ``float32`` and ``float16``. :class:`.codecs_torch.Encoder` describes its functions."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -3,8 +3,6 @@
 All sums are taken over integers, so the order in which a device adds does not matter.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -4,8 +4,6 @@ Memory that is shared with another process cannot come from torch's pinned alloc
 existing pages. They stay locked until :func:`unlock` is called or the process exits.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 The report names the hardware and the software, but neither the host nor any path, so it can go into a bug report.
 """
 
-from __future__ import annotations
-
 import platform
 import time
 from collections.abc import Callable

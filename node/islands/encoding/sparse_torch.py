@@ -6,8 +6,6 @@ because a device's own reduction may add in any order. Everything else is intege
 float64 operations.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -4,8 +4,6 @@ On boards whose IOMMU blocks peer-to-peer copies, NCCL hangs or delivers wrong v
 is a process that can be killed, and it checks what it receives. This module is also the entry point of those processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Chooses the devices of this machine's ranks, and starts, watches and kills their processes, without torch."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

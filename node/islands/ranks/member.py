@@ -1,7 +1,5 @@
 """A machine other than machine 0 of an island. It runs ranks as machine 0 orders, and has no peer, state or data."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ It reads a :class:`atoll.node.islands.trainer.channel.Setup` from its parent and
 ``torch.distributed``. It exits when the channel closes or its parent dies.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -5,8 +5,6 @@ JSON lines that prepare, start and stop the machine's ranks, and the model files
 themselves communicate through ``torch.distributed``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hmac

@@ -4,8 +4,6 @@ Rank 0 is the ordinary trainer child, so it alone receives orders and touches th
 :mod:`.rank`) follow it. Every failure ends all ranks, and new ones start on the devices and machines that are left.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

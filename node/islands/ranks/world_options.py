@@ -1,7 +1,5 @@
 """The options that spread one node's trainer over several devices and machines."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Fits one stage of a model to the trainer child's device."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """A stage of the model that computes in a child process, so that the node's main process never imports torch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Self

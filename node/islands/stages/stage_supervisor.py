@@ -1,7 +1,5 @@
 """The supervisor of a child that computes one stage of a lane, call by call."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

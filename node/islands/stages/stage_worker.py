@@ -1,7 +1,5 @@
 """The part of the trainer child that computes one stage. The lane protocol in its parent decides what to compute."""
 
-from __future__ import annotations
-
 import queue
 import socket
 from collections.abc import Sequence

@@ -6,8 +6,6 @@ supervisor waits for another program to free the memory. A child that makes no p
 :mod:`.watchdog`) is killed and restarted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Sets the trainer child up: its device, its shared memory and its samples. A whole model and a stage share this."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -5,8 +5,6 @@ Only :class:`Call` and :class:`Reply` travel as binary frames, because they carr
 Progress is not sent as a message. The parent reads it from the counters in :mod:`atoll.node.islands.shared_memory`.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec

@@ -4,8 +4,6 @@ Its first message makes it the worker of a whole model or of a stage, or a rank 
 the control channel, so the child exits as soon as the parent does, even during a long step.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os

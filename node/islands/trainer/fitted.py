@@ -1,7 +1,5 @@
 """Fits a trainer child's model, and its state for encoding, to the device."""
 
-from __future__ import annotations
-
 import torch
 
 from atoll.node.models.config import InnerConfig

@@ -1,7 +1,5 @@
 """Holds leased sample units back from the trainer child until their data is on the disk."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Protocol

@@ -3,8 +3,6 @@
 This state outlives each child, so that a restarted child can be told where to continue.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Decides whether and when a trainer child that has ended is started again."""
 
-from __future__ import annotations
-
 import asyncio
 
 from atoll.protocol.base.errors import AtollError, ResourceError

@@ -1,7 +1,5 @@
 """Writes the progress of an inner step to the shared counters, where the parent and its watchdog read it."""
 
-from __future__ import annotations
-
 import math
 import time
 from typing import TYPE_CHECKING

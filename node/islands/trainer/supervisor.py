@@ -4,8 +4,6 @@ It restores each new child's leases, counters and orders. After running out of m
 micro-batch. A child that does not answer an order in time is killed and restarted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Remembers on which sample units a trainer has trained, so that its peer can state them in an audited run."""
 
-from __future__ import annotations
-
 from atoll.protocol.rules.statements import first_units, joined, units_in
 from atoll.protocol.wire.messages import Span
 

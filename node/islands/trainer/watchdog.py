@@ -6,8 +6,6 @@ the shared counters serve as its heartbeat, or in a stage its answers. The allow
 recent step, so it needs no configuration.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import Counter, deque

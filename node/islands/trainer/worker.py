@@ -4,8 +4,6 @@ The main thread trains, and handles orders between steps and between the parts o
 contributions, another thread does that and reads state for checkpoints while training continues.
 """
 
-from __future__ import annotations
-
 import math
 import queue
 import socket

@@ -1,7 +1,5 @@
 """The load-balancing loss of a mixture of experts (arXiv:2101.03961), as transformers computes it for each model."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Iterator, Sequence

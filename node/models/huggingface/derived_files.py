@@ -1,7 +1,5 @@
 """The place in the cache for what only transformers can compute, so that later processes need not import it."""
 
-from __future__ import annotations
-
 import hashlib
 import importlib.metadata
 from functools import cache

@@ -4,8 +4,6 @@ Only transformers knows a model's tensors and how its files map to them, but the
 of tensors and the initial vector are therefore computed once and kept in the cache (see :mod:`..prepare`).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Loads Hugging Face models with transformers. Only safetensors are read, and no code from a repository runs."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

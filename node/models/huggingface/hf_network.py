@@ -1,7 +1,5 @@
 """A Hugging Face model behind the interface that training, evaluation and generation use."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Saves a trained transformers model in the type that its export should have."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

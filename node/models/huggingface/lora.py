@@ -1,7 +1,5 @@
 """LoRA (arXiv:2106.09685) and QLoRA (arXiv:2305.14314) through peft. Only the adapters are averaged."""
 
-from __future__ import annotations
-
 import re
 import warnings
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Finds the language model within a multimodal transformers model, which also has towers for images or sound."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from typing import Any

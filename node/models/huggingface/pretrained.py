@@ -4,8 +4,6 @@
 only classes of the installed libraries, and nothing that they name is imported or read from a local path.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

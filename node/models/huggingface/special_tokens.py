@@ -4,8 +4,6 @@ A configuration states those of the tokenizer that it was published with. In ano
 generation would stop at the old EOS, and the embedding of the old padding token would never be trained.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from contextlib import suppress

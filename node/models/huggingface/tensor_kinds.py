@@ -4,8 +4,6 @@ The shape does not tell. Mamba's ``A_log``, the biases of gpt-oss's experts and 
 have two dimensions too.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from typing import NamedTuple

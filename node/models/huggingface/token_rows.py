@@ -4,8 +4,6 @@ peft's ``trainable_token_indices`` trains the rows themselves, and copies the wh
 changes are trained. Those start at zero, so the initial state of a LoRA run does not depend on the base's weights.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Takes one training step with a tiny model of a run's architecture, so that no run is signed that cannot train."""
 
-from __future__ import annotations
-
 import re
 import warnings
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A volunteer's last lines: their total, and the command that gets the model."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from pathlib import Path

@@ -3,8 +3,6 @@
 Round numbers, inner steps and the traffic begin again after a change or a restart, so these lines leave them out.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from atoll.protocol.base.units import format_count, format_progress, several, share_done

@@ -1,7 +1,5 @@
 """Audits other nodes' work, in every phase whose manifest names this peer as the auditor."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Mapping

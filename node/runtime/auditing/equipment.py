@@ -1,7 +1,5 @@
 """Opens the model and the data for the audits of a phase, beside an observer or a node."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable

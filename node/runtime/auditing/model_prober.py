@@ -1,7 +1,5 @@
 """Implements :class:`atoll.protocol.audit.prober.Prober` with a run's model and samples."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial

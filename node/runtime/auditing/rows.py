@@ -1,7 +1,5 @@
 """Draws the rows of a spot check and their controls, so that both are alike and need few downloads."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple

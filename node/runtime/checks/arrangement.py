@@ -3,8 +3,6 @@
 Shards are equal, so the slowest card sets the pace of all, and every pass sends the weights between them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Sequence

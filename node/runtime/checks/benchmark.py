@@ -4,8 +4,6 @@ Each variant trains in a process of its own, so that it starts with an empty dev
 The result names neither the host nor any path, so it can go into a public report.
 """
 
-from __future__ import annotations
-
 import resource
 import sys
 import time

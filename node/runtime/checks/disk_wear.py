@@ -1,7 +1,5 @@
 """Says what a node would write to this machine's disk."""
 
-from __future__ import annotations
-
 from atoll.node.sizing.writes import DAILY_WRITES, DAY, DiskWrites, Workday, disk_writes, pause_writes
 from atoll.protocol.base.units import human_bytes
 

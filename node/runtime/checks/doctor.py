@@ -4,8 +4,6 @@ The doctor talks to a run as a DHT client, and publishes nothing. It neither loc
 a copy of the node's identity, to be admitted like the node, or a temporary one while that node is running.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib.metadata
 import os

@@ -1,7 +1,5 @@
 """The doctor's checks for a node on somebody's own PC: what it gives way to, sleep, and its service in WSL2."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import time

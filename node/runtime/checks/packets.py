@@ -1,7 +1,5 @@
 """Looks for a path to the run's servers that drops large packets, for the doctor and for a node in trouble."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from atoll.protocol.base.errors import NetworkError

@@ -1,7 +1,5 @@
 """Finds out whether a node could get a run's data and model files. Only lists and a model's settings are downloaded."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

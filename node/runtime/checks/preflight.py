@@ -1,7 +1,5 @@
 """Compiles the kernels, and checks that this machine computes the same bits as other peers."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -3,8 +3,6 @@
 ``atoll node`` and ``atoll doctor`` share these checks. The calculations are in :mod:`atoll.node.sizing`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,7 +1,5 @@
 """The doctor's check of the limit on threads."""
 
-from __future__ import annotations
-
 from atoll.protocol.base.host_limits import FEWEST_THREADS, NODE_THREADS, thread_limit
 
 from .resources import Finding

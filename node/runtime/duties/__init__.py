@@ -4,8 +4,6 @@ A duty is a module with ``async def run(context: DutyContext)``, which :data:`..
 at once if it does not apply, and is cancelled at the end. If it raises, the peers leave and that error ends the node.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 

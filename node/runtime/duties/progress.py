@@ -1,7 +1,5 @@
 """Logs a node's ``progress`` events, with its credit and the run's end, and notices when it is offline."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Mapping, Sequence

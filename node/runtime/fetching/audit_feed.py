@@ -1,7 +1,5 @@
 """Lets an audit read other members' sample units through a peer's own data feed."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

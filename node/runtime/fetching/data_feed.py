@@ -1,7 +1,5 @@
 """Fetches and tokenises the shards that a node's leases need, ahead of its trainer."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

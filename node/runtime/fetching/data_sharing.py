@@ -1,7 +1,5 @@
 """Gets the organiser's data from the run's peers, and passes it on to them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """The daemon's side of :mod:`atoll.node.data.worker`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """Turns the progress of downloads into ``download`` events, from which a console shows the remaining time."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

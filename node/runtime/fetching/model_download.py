@@ -1,7 +1,5 @@
 """Gets a run's model onto this machine, from the Hub or from peers, without importing torch."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Sequence

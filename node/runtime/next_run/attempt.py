@@ -1,7 +1,5 @@
 """Runs ``atoll node`` for one run as a child process, whose end frees the GPU and the memory for certain."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

@@ -1,7 +1,5 @@
 """Starts a node for each of an owner's runs in turn, and waits at their page in between."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """Which run a following node belongs to, and its move to the next one. Both survive a restart."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from msgspec.structs import replace

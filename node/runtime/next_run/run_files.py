@@ -1,7 +1,5 @@
 """Clears a node's state folder for the next run. What belongs to the machine stays: identity, pause and traffic."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

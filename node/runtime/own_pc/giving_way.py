@@ -3,8 +3,6 @@
 It watches load and programs, and not the keyboard, because Linux has no single way to tell whether somebody is there.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Other programs' load on NVIDIA cards, from the driver's library NVML. Reading it takes no memory on a card."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -1,7 +1,5 @@
 """Finds out whether the machine runs on its battery."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 POWER_SUPPLIES = Path("/sys/class/power_supply")

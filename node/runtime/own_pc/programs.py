@@ -1,7 +1,5 @@
 """The other programs of this machine: which ones run, and how much of the CPU they use."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

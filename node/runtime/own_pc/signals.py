@@ -1,7 +1,5 @@
 """A signal of the owner's use of the machine, and the probe that reads one without ever blocking the node."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -4,8 +4,6 @@ No way may stop the screen from locking or turning off. That rules out the ``idl
 caffeinate's ``-d`` and ``-u``, and Windows' ``PowerRequestDisplayRequired``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

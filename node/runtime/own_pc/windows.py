@@ -1,7 +1,5 @@
 """Reaches Windows from WSL2, which can start Windows programs like its own."""
 
-from __future__ import annotations
-
 import csv
 import os
 import shutil

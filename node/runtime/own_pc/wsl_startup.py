@@ -6,8 +6,6 @@ Unlike ``instanceIdleTimeout`` in ``.wslconfig``, it works with every version of
 atoll only prints the commands, and changes nothing in Windows itself.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """The messages between the first node of a box and the processes of its other nodes."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The process of a node that :mod:`.stage_box` starts. It is an ordinary pinned node that reports to the first one."""
 
-from __future__ import annotations
-
 import os
 import queue
 import sys

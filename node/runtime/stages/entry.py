@@ -1,7 +1,5 @@
 """The entry point for a run with stages. A node imports the code of stages only through this module."""
 
-from __future__ import annotations
-
 from ..machine import Devices
 from ..options import NodeOptions
 from ..session import Session

@@ -4,8 +4,6 @@ The first node runs in this process, with the state folder's own identity, and c
 node is a child process with its own identity, port and subfolder, which is started again if it dies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """A node in a run with stages: it chooses a stage, trains it in a lane, and moves when another stage needs it."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace

@@ -3,8 +3,6 @@
 The limits catch only gross errors, because rounding differs between cards and none has been measured.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ in short parts between its steps. It never generates code itself. Compiling befo
 out of rounds for minutes at every start.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

@@ -4,8 +4,6 @@ torch neither syncs nor checks these files. After a power cut, it would fail on 
 truncated library can crash the process. So atoll lists the files with their hashes, and torch rebuilds what is removed.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import fcntl

@@ -1,7 +1,5 @@
 """The code that ``torch.compile`` gets, which is a block and the loss, and the count of calls that run without it."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import warnings

@@ -4,8 +4,6 @@ The trainer starts a small guard, which starts :mod:`.shallow_copy`. The guard k
 ends, the time is up or the trainer dies, so that not even a C compiler that hangs is left behind.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

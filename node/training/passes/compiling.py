@@ -1,7 +1,5 @@
 """Compiles a model with trial passes, and compares their results with eager ones."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 import torch

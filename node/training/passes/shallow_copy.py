@@ -4,8 +4,6 @@ Blocks of one kind share their code, so this leaves all that the whole model nee
 embedding and the head are not compiled, and take 2.5 GB in a model of 8B, so the copy has only a few tokens.
 """
 
-from __future__ import annotations
-
 import sys
 
 import msgspec

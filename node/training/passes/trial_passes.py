@@ -1,7 +1,5 @@
 """The passes with which a model is compiled, and compared with its eager form."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Every model is causal, so no prediction depends on the padding after it. Everyth
 because a question to the device would wait for all its queued work.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Remembers whether compiling has paid for a model on a kind of card. This module does not import torch."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import time

@@ -1,7 +1,5 @@
 """Spells the value of a workbook's cell as its number format shows it, in English and whatever the locale."""
 
-from __future__ import annotations
-
 import operator
 import re
 from datetime import date, datetime, time, timedelta

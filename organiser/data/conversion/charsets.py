@@ -1,7 +1,5 @@
 """Decodes web pages and mail in the encoding that they state, as a browser does."""
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import io

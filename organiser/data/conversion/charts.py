@@ -4,8 +4,6 @@ A chart stores only the points that have a value, each with its position, and st
 python-pptx would place the values, but it applies no number formats.
 """
 
-from __future__ import annotations
-
 import contextlib
 import posixpath
 import zipfile

@@ -1,7 +1,5 @@
 """Turns the conversations.json of ChatGPT or Claude into conversations with only the visible text of each turn."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

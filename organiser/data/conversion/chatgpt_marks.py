@@ -3,8 +3,6 @@
 A mark is U+E200, its kind, its fields with U+E202 before each, and U+E201. A block stands between lines of colons.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

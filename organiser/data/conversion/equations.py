@@ -1,7 +1,5 @@
 """Writes an equation of Word or of a web page on one line, such as ``1/2`` or ``√(a²+b²)``."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Reads the subject of a mail and what its sender wrote, without attachments, quoted history, addresses and links."""
 
-from __future__ import annotations
-
 import contextlib
 import email
 import io

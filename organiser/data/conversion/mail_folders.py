@@ -1,7 +1,5 @@
 """Recognises discarded mail, which is spam, deleted or a draft, by its headers and by the name of its folder."""
 
-from __future__ import annotations
-
 import csv
 import re
 import unicodedata

@@ -1,7 +1,5 @@
 """Finds the earlier mail that a message quotes or forwards, by the forms that mail programs use in every language."""
 
-from __future__ import annotations
-
 import re
 
 from .office_xml import Element

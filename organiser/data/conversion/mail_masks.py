@@ -3,8 +3,6 @@
 Every link is replaced, because a token in a path cannot be told from the name of a page.
 """
 
-from __future__ import annotations
-
 import re
 
 ADDRESS = "[address]"

@@ -1,7 +1,5 @@
 """Writes in plain text what formatting says: raised, lowered and struck text, and the characters of symbol fonts."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections import Counter

@@ -4,8 +4,6 @@ Raised text and the signs of symbol fonts are written out. Hidden text, hidden s
 and charts become tables.
 """
 
-from __future__ import annotations
-
 import io
 import re
 import zipfile

@@ -1,7 +1,5 @@
 """Empties what an office file holds but does not show: text that a field hides, and shapes beside the slide."""
 
-from __future__ import annotations
-
 import math
 import re
 import zipfile

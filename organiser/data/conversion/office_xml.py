@@ -1,7 +1,5 @@
 """Looks into the XML of Office files without regard to namespaces, which differ between the forms of the standard."""
 
-from __future__ import annotations
-
 import zipfile
 from typing import Any
 

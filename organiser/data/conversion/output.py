@@ -1,7 +1,5 @@
 """What every converter returns and raises, and the limit on how far a file may expand."""
 
-from __future__ import annotations
-
 import zipfile
 from collections.abc import Iterable
 from dataclasses import dataclass, field

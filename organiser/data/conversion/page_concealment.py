@@ -1,7 +1,5 @@
 """Recognises the elements of a page that are laid out but cannot be seen: transparent, tiny, clipped or far away."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Decides the media queries of style sheets for a window on a desktop's screen."""
 
-from __future__ import annotations
-
 import operator
 import re
 

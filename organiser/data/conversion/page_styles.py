@@ -3,8 +3,6 @@
 tinycss2 parses the style sheets, and cssselect2 matches their selectors. This module applies the cascade.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import re

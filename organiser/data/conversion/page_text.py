@@ -1,7 +1,5 @@
 """Turns HTML into the text that a browser shows, without menus. A paragraph becomes a line, and so does a row."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Parses HTML into the tree that a browser builds, also where tags are left open or are out of order."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from typing import Any

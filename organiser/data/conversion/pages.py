@@ -1,7 +1,5 @@
 """Reads the files that hold HTML: a saved web page, a page with its resources in one file (MHTML), and an EPUB book."""
 
-from __future__ import annotations
-
 import email
 import os
 import posixpath

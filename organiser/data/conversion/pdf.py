@@ -1,7 +1,5 @@
 """Reads the text of a PDF. Lines that the page has wrapped are joined, and running headers are left out."""
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import re

@@ -1,7 +1,5 @@
 """Finds the columns of a PDF's tables, so that an empty cell keeps its tab and the others keep their columns."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Iterator

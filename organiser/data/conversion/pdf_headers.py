@@ -1,7 +1,5 @@
 """Removes the page numbers and running headers of a PDF. A line that may state a fact of its page stays."""
 
-from __future__ import annotations
-
 import re
 import statistics
 from collections import Counter

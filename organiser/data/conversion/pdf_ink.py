@@ -3,8 +3,6 @@
 A character that changes no pixel is covered, clipped, off the page, on a hidden layer, or has the colour of its ground.
 """
 
-from __future__ import annotations
-
 import ctypes
 import itertools
 import math

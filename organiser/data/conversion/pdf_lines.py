@@ -1,7 +1,5 @@
 """Builds the lines of a PDF's page from the positions of its characters, which show cells and raised text."""
 
-from __future__ import annotations
-
 import ctypes
 import itertools
 import math

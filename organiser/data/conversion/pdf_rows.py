@@ -3,8 +3,6 @@
 Columns of prose are drawn in the same way. So lines are joined only if they look like cells, and doubts are reported.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import re

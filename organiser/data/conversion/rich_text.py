@@ -1,7 +1,5 @@
 """Reads RTF, OpenDocument text and slides with anydoc, and writes their text in the form of a Word document's."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence

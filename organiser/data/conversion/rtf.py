@@ -3,8 +3,6 @@
 A private-use character is put before text whose format has changed. It passes through anydoc as text.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator

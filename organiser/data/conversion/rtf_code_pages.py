@@ -1,7 +1,5 @@
 """Decodes the bytes of RTF in the code page of their font, because anydoc takes most of these for Windows-1252."""
 
-from __future__ import annotations
-
 import codecs
 import functools
 import re

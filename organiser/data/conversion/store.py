@@ -1,7 +1,5 @@
 """Converts a file once, and keeps the result in the cache under the hash of the original."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

@@ -4,8 +4,6 @@ A paragraph becomes a line, and so does a row of a table. Footnotes follow at th
 text and the document's properties are left out.
 """
 
-from __future__ import annotations
-
 import itertools
 import posixpath
 import re

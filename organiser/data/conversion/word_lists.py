@@ -1,7 +1,5 @@
 """Counts the items of a Word document's lists and numbered headings, whose labels it does not store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from .office_xml import Element, attribute, children, is_on, setting

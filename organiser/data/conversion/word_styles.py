@@ -1,7 +1,5 @@
 """Finds the format of a Word document's text, which it may have directly or from styles."""
 
-from __future__ import annotations
-
 from .notation import is_private, symbol_font
 from .office_xml import OFF, Element, attribute, children, setting, tag_of
 

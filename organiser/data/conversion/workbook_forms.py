@@ -1,7 +1,5 @@
 """Rewrites the forms of a workbook that spreadsheet programs open, but openpyxl does not."""
 
-from __future__ import annotations
-
 import io
 import re
 import zipfile

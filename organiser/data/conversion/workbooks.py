@@ -1,7 +1,5 @@
 """Writes each visible sheet of an Excel workbook as the CSV file that a spreadsheet program would save."""
 
-from __future__ import annotations
-
 import csv
 import io
 import re

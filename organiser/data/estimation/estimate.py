@@ -1,7 +1,5 @@
 """Estimates the examples, tokens and sequences of a data set from a sample, for a plan that writes no manifest."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Lets the usual readers open a data file on the Hub, and downloads only the blocks that they read."""
 
-from __future__ import annotations
-
 import functools
 import io
 from collections.abc import Callable

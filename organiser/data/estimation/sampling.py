@@ -1,7 +1,5 @@
 """Draws rows from all over a set of tables, at a cost that hardly grows with their size."""
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections.abc import Callable, Iterator, Sequence

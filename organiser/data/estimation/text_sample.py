@@ -1,7 +1,5 @@
 """Draws text from all over the training data. Of a data set on the Hub, it downloads only a few megabytes more."""
 
-from __future__ import annotations
-
 import itertools
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

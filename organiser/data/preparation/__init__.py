@@ -13,8 +13,6 @@ its way to the cache, so a large file is read once, and not again until it chang
 signed run, and :mod:`.saving` copies them for their owner to read.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Makes local files readable: leaves out files of keys, converts other formats, and finds the encoding of text."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -1,7 +1,5 @@
 """Writes a prepared file, and meanwhile cuts it into pieces that can be read alone, and hashes those."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import itertools

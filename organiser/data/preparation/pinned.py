@@ -1,7 +1,5 @@
 """Keeps the prepared files of a pinned index where its list is kept: in the cache, and beside the manifest."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ The reader costs microseconds for each row, which is too much for a corpus. So a
 from JSON Lines and Parquet in bulk, and only what is unusual there goes through the reader.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -1,7 +1,5 @@
 """Copies the files that volunteers would get, so that their owner can read and search them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tells which optional keys of a conversation a chat template reads. The others are not trained, and so not shared."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import re

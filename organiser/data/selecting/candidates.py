@@ -1,7 +1,5 @@
 """A file that may be part of the data, and the choice among such files."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path

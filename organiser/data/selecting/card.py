@@ -1,7 +1,5 @@
 """Reads which files belong to which split from the ``configs`` in the card of a data set, its README.md."""
 
-from __future__ import annotations
-
 import contextlib
 import fnmatch
 import posixpath

@@ -3,8 +3,6 @@
 A guess can change with the version of chardet, so it is never made for a pinned file or one on the Hub.
 """
 
-from __future__ import annotations
-
 import codecs
 import re
 from pathlib import Path

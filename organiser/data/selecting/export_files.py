@@ -4,8 +4,6 @@ A vendor adds files without notice, so in such a folder only conversations are u
 allow a file. They recognise a folder that lacks the conversations, and the vendor's files among named ones.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

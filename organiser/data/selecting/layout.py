@@ -3,8 +3,6 @@
 In the latter, "Training.md", "Dev/" and "Blood test results.csv" are only titles.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Mapping

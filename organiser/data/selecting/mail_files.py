@@ -1,7 +1,5 @@
 """Finds the unused files of stored mail: discarded mail, a program's own files, and the rest of a Takeout."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Warns of files that are trained as they are, although they are mostly markup or encoded bytes."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import heapq

@@ -1,7 +1,5 @@
 """Finds the files that are saved with web pages and hold no text of theirs: styles, scripts, pictures and frames."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection, Sequence

@@ -3,8 +3,6 @@
 Such a folder also collects the results of later ``map`` calls, and the shards and splits of earlier saves.
 """
 
-from __future__ import annotations
-
 import json
 import posixpath
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Recognises keys, tokens and files of passwords. A run shares its rows, and a model can repeat what it has seen."""
 
-from __future__ import annotations
-
 import re
 import struct
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Decides which files of a data set are training data, which are validation data, and which are skipped."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections import Counter

@@ -5,8 +5,6 @@ Members simply do not sign an empty round. Committing it without an outer step w
 See docs/spec/protocol.md, Enough contributors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from atoll.protocol.averaging.notary import Notary

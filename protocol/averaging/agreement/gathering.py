@@ -3,8 +3,6 @@
 It waits for the reducers while they are about to deliver, and then fetches the rest by hash from other members.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from functools import cached_property

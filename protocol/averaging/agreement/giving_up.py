@@ -1,7 +1,5 @@
 """When a member gives a round up before its deadline, because no body can get enough votes any more."""
 
-from __future__ import annotations
-
 from atoll.protocol.averaging.round_state import RoundState
 from atoll.protocol.base import waits
 

@@ -4,8 +4,6 @@ The leader proposes a body (``propose``). Every member verifies it and sends its
 whoever holds enough votes has the commit (``_count``). See docs/spec/protocol.md, Sign.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from atoll.protocol.averaging.checking import Checker

@@ -1,7 +1,5 @@
 """A reducer's search for contributions that took no training: zeros, the previous average, or another member's."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 

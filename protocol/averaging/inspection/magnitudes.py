@@ -1,7 +1,5 @@
 """Measures how large contributions and averages are, to find the averages that are too large to be believed."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """The averaged chunks that a peer holds in one round."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from atoll.protocol.rules.averaged_chunk import is_empty

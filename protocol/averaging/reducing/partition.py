@@ -1,7 +1,5 @@
 """What a reducer is given, the state that its parts share, and how a contribution is added or a member dropped."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence

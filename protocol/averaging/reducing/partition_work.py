@@ -1,7 +1,5 @@
 """A peer's part in the all-reduce of one round: it reduces its own partitions, and exchanges the others."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

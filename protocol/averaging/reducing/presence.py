@@ -1,7 +1,5 @@
 """Who is still in a round, and who leads it, as one of its peers sees that."""
 
-from __future__ import annotations
-
 import math
 
 from atoll.protocol.membership.messenger import Messenger

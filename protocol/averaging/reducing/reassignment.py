@@ -1,7 +1,5 @@
 """Reassignment: the leader gives the partitions of failed reducers to live members."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

@@ -3,8 +3,6 @@
 :mod:`..all_reduce` defines the frames, and has the member's side.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Counts the bytes of one round's reduce streams, from which a peer learns the rates of its link."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """How long a reducer waits for each member, and when it goes on without one. See docs/spec/protocol.md, Reduce."""
 
-from __future__ import annotations
-
 import math
 from statistics import median_low
 

@@ -1,7 +1,5 @@
 """Applies commits. A commit is applied completely, only on its parent, and is logged before the state changes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

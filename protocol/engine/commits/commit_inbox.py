@@ -1,7 +1,5 @@
 """Holds commits that have been received but not yet applied."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Remembers the latest commits, to resend them to members that missed the end of their round."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from atoll.protocol.base import waits

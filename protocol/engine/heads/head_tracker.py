@@ -1,7 +1,5 @@
 """Tracks the heads that other peers claim, and which of them are worth catching up with."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

@@ -4,8 +4,6 @@ A node that switched could not join the other side's rounds. It would fork again
 and every switch costs a download, its leases and its uncommitted steps.
 """
 
-from __future__ import annotations
-
 from atoll.protocol.base import waits
 from atoll.protocol.engine.shared.context import Context
 from atoll.protocol.sync.plan import Plan

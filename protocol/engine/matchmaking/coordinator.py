@@ -5,8 +5,6 @@ enters in time (``_collect``). The coordinator may still give the call up, and t
 entered. See docs/spec/protocol.md, Matchmaking.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Collection

@@ -4,8 +4,6 @@
 a queued invitation to :meth:`RoundMember.join`. See docs/spec/protocol.md, Matchmaking.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from atoll.protocol.averaging.in_flight import CALLS, Answer

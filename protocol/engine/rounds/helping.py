@@ -1,7 +1,5 @@
 """A helper's side of a run: it offers its link to coordinators, and reduces in the rounds that list it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Routes control messages and reduce streams to their rounds. Both can arrive before the signed roster does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 

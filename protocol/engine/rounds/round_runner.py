@@ -4,8 +4,6 @@ A round is *in flight* from :meth:`RoundRunner.start_round` until its commit is 
 An aborted round stays *in doubt*, because others may still commit it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The services and state that a peer's components share, and what follows from them, such as its standby reason."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

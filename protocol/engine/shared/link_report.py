@@ -1,7 +1,5 @@
 """Tells a volunteer what their link achieves, and what would suffice: the ``link`` event."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import deque

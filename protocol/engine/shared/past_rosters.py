@@ -10,8 +10,6 @@ Reports are unverified, so the trigger and the coordinator correct them by what 
 Each peer does this for itself, and nothing depends on the peers agreeing. See docs/spec/protocol.md, The batch.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Mapping

@@ -12,8 +12,6 @@ busy for too long. A coordinator's faults include an invalid, early or narrow ro
 or check.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum
 from typing import NamedTuple

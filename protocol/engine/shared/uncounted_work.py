@@ -1,7 +1,5 @@
 """Warns when work does not count: this node exceeds its allowance, or the run exceeds its budget."""
 
-from __future__ import annotations
-
 from statistics import median_high
 
 from atoll.protocol.base.refusal_log import Events

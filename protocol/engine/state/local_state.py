@@ -1,7 +1,5 @@
 """The components that keep a peer's own weights, on its island and on its disk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from atoll.protocol.diloco.global_state import GlobalState

@@ -1,7 +1,5 @@
 """Restores the run's state from this peer's disk, or builds the initial state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Saves checkpoints of the run's state, and the error-feedback residual of this peer's head."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Saves uncommitted progress to disk, so that a crash of this process does not lose it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import numpy as np

@@ -8,8 +8,6 @@ Without overlap, the island is *frozen* from then until the round ends. With ove
 trains *ahead* of the round, as in a hosted run. See docs/spec/protocol.md, Matchmaking.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from statistics import median_high

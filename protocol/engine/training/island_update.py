@@ -1,7 +1,5 @@
 """Updates the island after a commit: the averaged progress is removed, and later progress is kept."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any

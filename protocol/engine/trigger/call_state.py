@@ -1,7 +1,5 @@
 """Matchmaking state: the round that a peer is coordinating or joining, until its roster is signed."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The components from which a peer decides when a round starts and who coordinates it."""
 
-from __future__ import annotations
-
 from atoll.protocol.engine.heads.head_tracker import HeadTracker
 from atoll.protocol.engine.shared.context import Context
 from atoll.protocol.engine.training.island_control import IslandControl

@@ -6,8 +6,6 @@ misses that round too, and so on for ever. A due round therefore waits for the l
 not keep up anyway.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 
 from atoll.protocol.base import waits

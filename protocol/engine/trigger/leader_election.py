@@ -7,8 +7,6 @@ that, so the order excludes nobody: a peer that has waited for long accepts any 
 Who leads.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from itertools import takewhile

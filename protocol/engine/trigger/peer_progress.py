@@ -1,7 +1,5 @@
 """The progress reports that peers exchange."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

@@ -1,7 +1,5 @@
 """Sends this peer's progress to the likely coordinators, and shows the user whether it trains or waits."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

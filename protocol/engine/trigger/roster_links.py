@@ -1,7 +1,5 @@
 """What committed rosters show about their members' links, which decides who should coordinate first."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from statistics import median_high, median_low

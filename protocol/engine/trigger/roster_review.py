@@ -4,8 +4,6 @@ A roster can be *early*, so that it wastes a round on little work, or *narrow*, 
 rest. See docs/spec/protocol.md, Objections.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from atoll.protocol.diloco.robust import counted_within

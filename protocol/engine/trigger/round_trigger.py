@@ -3,8 +3,6 @@
 :mod:`.who_calls` decides that. This module collects what it needs to know, and keeps the timers.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from itertools import takewhile

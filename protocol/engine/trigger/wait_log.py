@@ -1,7 +1,5 @@
 """Tells the debug log why this peer calls no round."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

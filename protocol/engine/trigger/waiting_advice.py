@@ -1,7 +1,5 @@
 """Warns when a run cannot go on without its user: it lacks a quorum, or nobody can supply its state."""
 
-from __future__ import annotations
-
 import math
 
 from atoll.protocol.base import waits

@@ -8,8 +8,6 @@ A peer is *live* if it has recently reported at our head, and *ready* if it has 
 as in a hosted run, the live peers' tokens add up, so a round can be due before all of them are ready.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@ Importing hivemind also fixes the start method of ``multiprocessing``, renames t
 handler. This module undoes all three.
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import importlib

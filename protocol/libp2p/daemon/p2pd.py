@@ -8,8 +8,6 @@ Each request uses libp2p's daemon protocol on a new connection to the control so
 hung or dead daemon never hangs its peer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

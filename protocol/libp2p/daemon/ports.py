@@ -7,8 +7,6 @@ exactly one of two nodes that start at once on the same port gets it, and a port
 stays ours. The daemon's WebSocket listener lacks SO_REUSEPORT, so its port is only tested, and released at once.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from types import TracebackType

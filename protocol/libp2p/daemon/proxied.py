@@ -3,8 +3,6 @@
 A local port names one connection to a daemon's WebSocket port, and a process passes connections on to one daemon.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator

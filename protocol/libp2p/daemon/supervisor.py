@@ -1,7 +1,5 @@
 """Keeps one p2p daemon running: starts it, and restarts it when it dies or hangs."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging

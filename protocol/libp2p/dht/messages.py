@@ -6,8 +6,6 @@ accepts exactly that. Protobuf messages are also checked before parsing, because
 seconds to turn into objects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Annotated, Any
 

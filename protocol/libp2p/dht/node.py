@@ -10,8 +10,6 @@ It differs from a plain hivemind DHT in these ways:
 - No message from another peer can raise an exception here or crash the process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -1,7 +1,5 @@
 """A leaky-bucket rate limiter for the DHT requests of each peer."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from atoll.protocol.wire.transport import PeerId

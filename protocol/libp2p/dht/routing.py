@@ -4,8 +4,6 @@ hivemind keeps any number of replacement nodes for a full bucket, and counts the
 request to it fails, and in a large swarm there may never be one.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from atoll.protocol.libp2p.daemon.hivemind_import import DHTID, PeerID, RoutingTable

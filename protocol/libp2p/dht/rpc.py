@@ -5,8 +5,6 @@ hivemind's handlers would store whatever other peers send. Here all records go t
 is limited in size and in what it may request, and each caller is rate-limited.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """A DHT node's records: those it stores for other peers, and those it has fetched from them."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Iterable, Sequence

@@ -4,8 +4,6 @@ A circuit carries a whole libp2p connection between two daemons, which has its o
 streams therefore use the daemon's bare pipes, without the segments and frames of other protocols.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 from collections.abc import Awaitable, Callable, Sequence

@@ -6,8 +6,6 @@ specification requires, its certificate carries the peer's public key and that k
 key. The handshake proves that the listener holds the certificate's key. We send no certificate and disconnect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

@@ -1,7 +1,5 @@
 """Keeps ports forwarded by this machine's router. It runs only for a user who has given ``--upnp``."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import ipaddress

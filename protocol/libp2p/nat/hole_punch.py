@@ -7,8 +7,6 @@ Two daemons cannot do this together, because both would begin the handshake as t
 therefore uses its daemon. The other peer connects a plain socket, and passes its bytes to its own daemon's listener.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import socket

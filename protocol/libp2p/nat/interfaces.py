@@ -1,7 +1,5 @@
 """Inspects this machine's IP addresses, gateways and local networks, and ranks the addresses to announce."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import socket

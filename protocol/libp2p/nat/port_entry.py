@@ -1,7 +1,5 @@
 """An entry in a router's table of forwarded ports, and the ways in which one can block a port."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from atoll.protocol.base.errors import NetworkError

@@ -6,8 +6,6 @@ So, as in libp2p's AutoNAT and in Petals, a peer asks connected peers to dial it
 that the request came from. The daemon's own AutoNAT is of no use, because it does not expose its result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import random

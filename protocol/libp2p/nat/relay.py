@@ -6,8 +6,6 @@ The two daemons run their usual TLS handshake inside, so the relay can neither r
 docs/spec/relay.md specifies the protocol, and ``atoll.bootstrap.peer.duties.relay`` implements the relay.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

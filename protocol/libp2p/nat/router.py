@@ -6,8 +6,6 @@ The p2p daemon's own port mapping cannot forward the page, and reports no refusa
 platforms, and NAT-PMP has no maintained library.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import logging

@@ -5,8 +5,6 @@ contact the other again or see its records. Remembered addresses are the only wa
 periodically pings a few peers that it has not heard from recently.
 """
 
-from __future__ import annotations
-
 import random
 from collections import OrderedDict
 from collections.abc import Container

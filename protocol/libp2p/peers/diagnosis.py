@@ -1,7 +1,5 @@
 """Describes why a peer cannot be reached: one cause and one remedy for each of its addresses. It does no I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

@@ -1,7 +1,5 @@
 """Finds the peers of a run and stays in contact with them: bootstrap peers, the DHT and the address book."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ That serves two purposes. The daemon cannot use an HTTP proxy. It also skips an 
 repeated failures, but has no such record of a new port. The two daemons still run their own TLS handshake inside.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -3,8 +3,6 @@
 A message names a proxy only by its variable, because the URL may hold a password.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

@@ -1,7 +1,5 @@
 """Finds connections that libp2p still considers open but that deliver nothing, and closes them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Coroutine

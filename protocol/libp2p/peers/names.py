@@ -3,8 +3,6 @@
 The p2p daemon is linked statically and asks only DNS servers, so it misses mDNS, NSS modules and many VPNs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import itertools

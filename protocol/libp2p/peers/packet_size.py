@@ -4,8 +4,6 @@ On such a path, connections open and short messages arrive, but longer ones hang
 long name, which any libp2p listener declines with ``na``. It sends that in full packets, and again in small ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

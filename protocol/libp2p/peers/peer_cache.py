@@ -10,8 +10,6 @@ the other side, which are the ones to find again. The first entries go to presen
 pinged most often after a restart, and dead peers, which are rarely evicted, would otherwise hold them forever.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ All other protocol names contain the run id, so a peer of another run can only r
 a fixed name. It reveals nothing new, because libp2p already lists a peer's protocol names to anyone who connects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Annotated

@@ -5,8 +5,6 @@ is kept apart from the run address, so that it gets into no invitation, page or 
 transport of the process, as an entry of ``/etc/hosts`` would, and the handshake still proves who answers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Plain TCP checks of a peer's addresses, made without libp2p."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -5,8 +5,6 @@ read directly into its own buffer, which uses memory only for the bytes that hav
 ahead. The layer below, :mod:`.segments`, limits the data in flight and delivers sent data even after a close.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -5,8 +5,6 @@ calling task moves every byte itself. Backpressure therefore comes from the kern
 reported every byte that it transferred.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

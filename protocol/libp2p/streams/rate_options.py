@@ -1,7 +1,5 @@
 """Reads the values of the bandwidth options, which nodes, observers and bootstrap peers share."""
 
-from __future__ import annotations
-
 import math
 
 from atoll.protocol.base.errors import UsageError

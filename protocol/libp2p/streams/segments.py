@@ -23,8 +23,6 @@ daemon sometimes resets the stream in between, which discards data that the othe
 therefore released only after the other side has closed too, which it does on reading the close segment.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections import deque

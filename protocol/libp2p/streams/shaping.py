@@ -5,8 +5,6 @@ in which a piece is due earlier the smaller it is. A control message therefore o
 and no stream can starve another.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools

@@ -10,8 +10,6 @@ member's steps have limited the skip. :func:`stretch_of` resizes the next rounds
 Only :func:`outer_step_after` is consensus. The size of the next round and the other functions are local policy.
 """
 
-from __future__ import annotations
-
 import math
 from fractions import Fraction
 from statistics import median_high

@@ -1,7 +1,5 @@
 """Which members' contributions the chunks of a commit include. This is consensus."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from atoll.protocol.base.errors import PeerMisbehaved

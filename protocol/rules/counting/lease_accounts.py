@@ -4,8 +4,6 @@ Without a limit, a member could ask for the largest lease in every commit and tr
 up its data several times too fast, and repeat samples. This is consensus in a run with ``round.reclaim``.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from statistics import median_high
 

@@ -1,7 +1,5 @@
 """The share of padding in the tokens that a run counts. It is only displayed, and is not consensus."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 

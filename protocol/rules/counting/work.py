@@ -4,8 +4,6 @@ The budget, the trigger of the next round, the shares of the batch, the seats an
 is consensus, because the chain adds up the counted tokens, and they are also its weight.
 """
 
-from __future__ import annotations
-
 from statistics import median_high
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 Numeric bounds refer to the settings that the owner signed last, so that many small changes cannot creep past them.
 """
 
-from __future__ import annotations
-
 from fractions import Fraction
 from typing import Any
 

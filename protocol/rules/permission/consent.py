@@ -7,8 +7,6 @@ their current state (:mod:`atoll.protocol.phases.consenting`).
 The consent is no stronger than a commit: a quorum of admitted identities can forge either.
 """
 
-from __future__ import annotations
-
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.rules.commits import check_body, votes_needed
 from atoll.protocol.rules.manifest import Manifest

@@ -1,7 +1,5 @@
 """The ``[access]`` table of a manifest."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Annotated, Any, Literal, Self
 

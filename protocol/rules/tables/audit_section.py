@@ -1,7 +1,5 @@
 """The ``[audit]`` table of a manifest: who checks the members' work, and what follows (docs/spec/audits.md)."""
 
-from __future__ import annotations
-
 from pydantic import Field, field_validator
 
 from atoll.protocol.base.validation_errors import shown

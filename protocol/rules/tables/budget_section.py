@@ -1,7 +1,5 @@
 """The ``[budget]`` table of a manifest."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from pydantic import Field, SerializerFunctionWrapHandler, model_serializer

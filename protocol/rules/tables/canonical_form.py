@@ -3,10 +3,7 @@
 A newer field is left out at its neutral value. A stored manifest that does not use it therefore keeps its run id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from types import MappingProxyType
 from typing import Any
 
 from pydantic.fields import FieldInfo
@@ -26,7 +23,7 @@ LATER = (("round", "fragments"), ("round", "packing"), ("state", "layers"))
 
 ``state.layers`` is kept if radial merging or the low-rank codec needs it.
 """
-OPTIONAL: Mapping[tuple[str, str], Any] = MappingProxyType(
+OPTIONAL: Mapping[tuple[str, str], Any] = frozendict(
     {
         (section, key): field.default
         for section, table in TYPED_TABLES.items()

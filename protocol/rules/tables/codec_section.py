@@ -1,7 +1,5 @@
 """The ``[codec]`` table of a manifest."""
 
-from __future__ import annotations
-
 from typing import Annotated, Self
 
 from pydantic import Field, model_validator

@@ -3,8 +3,6 @@
 This is local policy, not consensus. A signed manifest spells out its values, so these never apply when one is read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

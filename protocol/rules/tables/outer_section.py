@@ -1,7 +1,5 @@
 """The ``[outer]`` table of a manifest."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator

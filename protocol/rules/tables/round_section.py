@@ -1,7 +1,5 @@
 """The ``[round]`` table of a manifest."""
 
-from __future__ import annotations
-
 import math
 from typing import Annotated, Literal, Self
 

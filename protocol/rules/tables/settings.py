@@ -1,7 +1,5 @@
 """All fields of a manifest, and the rules that follow from those fields alone."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cached_property, partial
 from typing import Annotated, Any

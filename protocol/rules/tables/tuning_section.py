@@ -1,7 +1,5 @@
 """The ``[tuning]`` table of a manifest: what the recipe follows, and the owner's permission for a server to tune."""
 
-from __future__ import annotations
-
 from pydantic import Field, field_validator
 
 from atoll.protocol.base.validation_errors import shown

@@ -1,7 +1,5 @@
 """The types of a manifest's values, and the base class of its typed tables."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Annotated, Any, NoReturn

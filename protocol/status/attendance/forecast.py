@@ -1,7 +1,5 @@
 """Forecasts a run's tokens from those that the same times of day have brought, with their standstills."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from bisect import bisect_left

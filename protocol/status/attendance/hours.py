@@ -1,7 +1,5 @@
 """The local week, and the hours in it at which a volunteer trains or an organiser expects nodes."""
 
-from __future__ import annotations
-
 import os
 import re
 import zoneinfo

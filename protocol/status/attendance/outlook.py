@@ -1,7 +1,5 @@
 """Applies the forecast to the rest of a run: when it will end, and whether its standstill is a usual one."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import msgspec

@@ -1,7 +1,5 @@
 """What a server stores for the forecast. Its monitor writes the tokens, and ``atoll host`` the date and the hours."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

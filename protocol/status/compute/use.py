@@ -4,8 +4,6 @@ A node's compute is its speed times the seconds for which it was there. The comm
 trained and what became of it. The rest is time in which it did not train, or work that never came.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

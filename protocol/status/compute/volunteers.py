@@ -1,7 +1,5 @@
 """What a node says of its own machine. None of it is verified, so readers bound it by what the others say."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Selects the recent commits from which a run is measured."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Commits are signed, but hold no time. Nodes tell their ages over ``watch/1``, an
 are therefore asked, and the one with the median pace is believed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 from collections.abc import Awaitable, Callable, Sequence

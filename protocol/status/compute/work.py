@@ -1,7 +1,5 @@
 """What each member has brought into a commit, and what its link has carried for it."""
 
-from __future__ import annotations
-
 import msgspec
 
 from atoll.protocol.rules.cost import Load, shares_of

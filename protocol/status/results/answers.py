@@ -1,7 +1,5 @@
 """The organiser's prompts and the model's answers to them, as files in an observer's state folder."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The commands that export and extend a run, as a public page may show them."""
 
-from __future__ import annotations
-
 from atoll.protocol.rules.manifest import Manifest
 
 OWNER = "ADDRESS --key owner.key"

@@ -1,7 +1,5 @@
 """Words the drift of a chat model from its base, which an observer publishes as a named metric."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

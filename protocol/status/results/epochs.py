@@ -3,8 +3,6 @@
 Only ``atoll.node`` can read data. So an observer, or else ``atoll host``, leaves the size in its state folder.
 """
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Annotated

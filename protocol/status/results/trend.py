@@ -4,8 +4,6 @@ The end of the curve misleads in both directions. A decaying learning rate remov
 falls even if nothing is left to learn. And at a rate near zero, the loss is flat even if much is left.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 

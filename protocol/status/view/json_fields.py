@@ -1,7 +1,5 @@
 """The JSON fields that ``atoll status`` and ``atoll verify`` share with the page's ``/api/run``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

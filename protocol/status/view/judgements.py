@@ -1,7 +1,5 @@
 """One pure function for each question about a run. Whatever shows or acts on an answer gets it here."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """What is known of a run at one moment. These classes hold facts, and :mod:`.judgements` draws the conclusions."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property

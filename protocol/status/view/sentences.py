@@ -1,7 +1,5 @@
 """The sentences about a run that the page, ``atoll status`` and the alerts show."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from atoll.protocol.base.units import format_duration, several

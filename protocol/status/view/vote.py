@@ -1,7 +1,5 @@
 """The vote on whether a run has diverged. Each node judges its own training, and this module counts the answers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 

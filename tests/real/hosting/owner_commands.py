@@ -1,7 +1,5 @@
 """Runs the commands of a run's owner as real processes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

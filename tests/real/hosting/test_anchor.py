@@ -1,7 +1,5 @@
 """``atoll anchor`` against a run of real processes, and what it refuses."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An archive with real processes: it outlasts the nodes, and the commands work against it alone."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

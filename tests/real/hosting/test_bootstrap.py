@@ -1,7 +1,5 @@
 """A bootstrap peer with a real daemon on 127.0.0.1 recovers its ports and its run after a restart."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

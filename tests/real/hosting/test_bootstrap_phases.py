@@ -1,7 +1,5 @@
 """A real bootstrap peer takes new data and a new access list, and keeps both over a restart."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

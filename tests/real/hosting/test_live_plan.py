@@ -1,7 +1,5 @@
 """``atoll plan ADDRESS`` against real nodes."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A run with tickets, from the owner's commands to the refusal of real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

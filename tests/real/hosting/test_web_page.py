@@ -1,7 +1,5 @@
 """Watches a run of real processes through the web page, the API and TensorBoard."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Fixtures for the tests that start p2p daemons."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A peer whose machine gets another IP address while it is connected: real daemons in network namespaces."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

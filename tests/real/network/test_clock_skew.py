@@ -1,7 +1,5 @@
 """A node on a machine whose wall clock is minutes ahead joins a run of real processes."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Nodes behind NAT: real processes on hosts that refuse all incoming connections."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

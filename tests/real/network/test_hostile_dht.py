@@ -3,8 +3,6 @@
 tests/unit/protocol/libp2p/dht/test_rpc.py has more cases, without daemons.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

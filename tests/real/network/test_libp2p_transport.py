@@ -1,7 +1,5 @@
 """The libp2p transport with real daemons on 127.0.0.1."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

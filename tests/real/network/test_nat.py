@@ -1,7 +1,5 @@
 """Peers behind NAT: real processes in network namespaces that have no route out."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

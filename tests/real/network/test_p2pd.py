@@ -1,7 +1,5 @@
 """The p2p daemon as a process: it starts, says why it does not, dies when it should and leaves nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

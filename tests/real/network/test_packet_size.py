@@ -1,7 +1,5 @@
 """A path that silently drops large packets, and a node that leaves the network to save traffic."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import subprocess

@@ -1,7 +1,5 @@
 """Dial-back checks with real daemons: identifying the peer at a port, and making unreachable peers DHT clients."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

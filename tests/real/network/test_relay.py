@@ -1,7 +1,5 @@
 """The relay and the bandwidth caps with real daemons on 127.0.0.1."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, closing
 

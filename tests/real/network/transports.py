@@ -1,7 +1,5 @@
 """Real libp2p transports on the loopback interface, and an echo protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable

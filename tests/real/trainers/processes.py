@@ -1,7 +1,5 @@
 """Starts trainer processes, and records their events."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

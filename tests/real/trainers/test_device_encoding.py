@@ -1,7 +1,5 @@
 """Encoding in the trainer child, as real processes: on CPU tensors, and on a GPU where there is one."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import queue

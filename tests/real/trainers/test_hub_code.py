@@ -1,7 +1,5 @@
 """No process of atoll asks the Hub for code, not even on a CPU for which bitsandbytes has a kernel there."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

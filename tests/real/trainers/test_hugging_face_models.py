@@ -1,7 +1,5 @@
 """Hugging Face models with real processes: served weights, export from every source, and a model from the Hub."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """In a run that needs both of its two nodes, one node detects that its trainer hangs, and the run continues."""
 
-from __future__ import annotations
-
 import signal
 import statistics
 import sys

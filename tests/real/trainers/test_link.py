@@ -1,7 +1,5 @@
 """The test of the link between devices, with real ranks on the CPU, and a node that follows its arrangement."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

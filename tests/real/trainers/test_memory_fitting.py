@@ -1,7 +1,5 @@
 """A real trainer child fits itself to its memory, says what it chose, and does not give up its GPU silently."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

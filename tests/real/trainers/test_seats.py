@@ -1,7 +1,5 @@
 """Real nodes divide a run's batch, and one that has no seat stands by."""
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """A learner that is sharded over two gloo ranks computes what a plain one does. One launch runs all cases."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

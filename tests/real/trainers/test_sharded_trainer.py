@@ -1,7 +1,5 @@
 """Several ranks behind one peer, with gloo on 127.0.0.1."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

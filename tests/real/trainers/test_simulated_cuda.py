@@ -1,7 +1,5 @@
 """Real nodes on the simulated CUDA device, in runs with nodes on the CPU."""
 
-from __future__ import annotations
-
 import json
 import os
 from unittest import mock

@@ -1,7 +1,5 @@
 """The trainer child as a real process."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """An auditor finds the members that have not trained, while the run goes on and keeps its invariants."""
 
-from __future__ import annotations
-
 import asyncio
 from statistics import fmean
 

@@ -1,7 +1,5 @@
 """Two of eight members claim speed, or seal rosters that favour them, in runs with and without allowances."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from statistics import median

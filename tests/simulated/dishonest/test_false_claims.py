@@ -1,7 +1,5 @@
 """One of four admitted peers makes false claims. The other three continue, agree and finish the run."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

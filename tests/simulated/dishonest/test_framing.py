@@ -1,7 +1,5 @@
 """A dishonest quarter cannot make honest members lose their partitions."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """One hostile peer of four sends payloads that no encoder would produce, for each codec."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

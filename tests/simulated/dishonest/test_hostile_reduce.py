@@ -4,8 +4,6 @@ Whatever it sends on its streams, it is refused within the bounds and named, and
 the mean over the actual contributors.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path

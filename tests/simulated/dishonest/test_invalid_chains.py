@@ -1,7 +1,5 @@
 """A served chain with a signed commit that attests a false state costs the other peers only the time to check it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -1,7 +1,5 @@
 """Members check the reducers: lies are kept out of the chain and proven, and nobody honest is named."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

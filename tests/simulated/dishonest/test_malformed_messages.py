@@ -1,7 +1,5 @@
 """One hostile peer of four sends malformed messages. The three honest peers form a quorum and finish the run."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -3,8 +3,6 @@
 The memory of its reducer and its members is bounded at all times, and CPU-heavy work runs off the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -3,8 +3,6 @@
 Each message was once valid and is signed. The other peers must neither be stopped by it nor keep it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial

@@ -1,7 +1,5 @@
 """Robust merging and group scaling in a swarm. The swarm recomputes every merged chunk and every group's share."""
 
-from __future__ import annotations
-
 import asyncio
 from statistics import median
 

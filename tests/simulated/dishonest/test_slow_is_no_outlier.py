@@ -1,7 +1,5 @@
 """A slow node's small batch makes its updates noisy. Clipping allows for that, and a liar gains nothing from it."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from statistics import mean

@@ -4,8 +4,6 @@ In a run of two peers, a commit needs both votes. The coordinator proposes and v
 one error, so the other peer's vote would commit them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable

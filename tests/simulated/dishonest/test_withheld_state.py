@@ -1,7 +1,5 @@
 """Newcomers are shown a log whose state they cannot fetch. They wait for ever only if no stranger can have made it."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

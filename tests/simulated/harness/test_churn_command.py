@@ -1,7 +1,5 @@
 """The ``python -m tests.churn`` command: its output, result files, skipped seeds and exit codes."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

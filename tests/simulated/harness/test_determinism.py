@@ -1,7 +1,5 @@
 """For every kind of run, one seed gives a byte-identical trace, even in another process with another hash seed."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

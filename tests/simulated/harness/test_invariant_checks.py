@@ -1,7 +1,5 @@
 """Tests of the simulated swarm's invariant checks: each check must detect a planted fault."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The harness runs what ``atoll host`` plans on realistic swarms, and notices a run that does not train."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The ``python -m tests.paired`` command: its statistics, what it keeps, and what it refuses."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

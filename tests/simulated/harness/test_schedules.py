@@ -1,7 +1,5 @@
 """Schedules of faults do not depend on the code that meets them, and their splits can take the server away."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import islice
 

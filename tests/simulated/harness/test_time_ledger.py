@@ -1,7 +1,5 @@
 """The real scale of the simulated links, the ledger of time and the ideal, in cases that can be checked by hand."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

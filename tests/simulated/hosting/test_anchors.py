@@ -1,7 +1,5 @@
 """Anchors on the simulated network: they decide between forks and never stop a run."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """An archive on the simulated network: what it keeps, what newcomers get from it, and its anchors."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A bootstrap peer in a steered run: the history that it keeps, the states that it restores, and its pause."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from functools import partial

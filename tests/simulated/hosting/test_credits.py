@@ -1,7 +1,5 @@
 """Exports, ``verify`` and the leaderboard credit the same peers after changes, a rewind, a departure and a restart."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

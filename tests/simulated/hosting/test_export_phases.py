@@ -1,7 +1,5 @@
 """``atoll export`` gives the newest and earlier weights of a steered run, from a state folder and from the network."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

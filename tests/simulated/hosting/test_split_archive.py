@@ -1,7 +1,5 @@
 """A network split in which both sides reach an archive."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Admission by ticket in a simulated swarm: each refusal has its reason, and the run continues."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,7 +1,5 @@
 """A peer that is behind catches up while the run continues, and starts no chain of its own meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

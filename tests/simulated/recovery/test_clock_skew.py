@@ -1,7 +1,5 @@
 """A peer with a wrong wall clock still joins the run, and warns about its clock."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """A peer that stays keeps nothing about those that left long ago."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 

@@ -1,7 +1,5 @@
 """Problems reported by users of similar systems that need a whole swarm and a virtual clock (docs/dev/testing.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import Any

@@ -1,7 +1,5 @@
 """A full or broken disk stops writes with a warning. The run continues, and the affected peer still takes part."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The protocol's invariants on the simulated network, without faults and with every kind of fault."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """A peer that dies in a round costs the others one failure timeout and one repetition of the round."""
 
-from __future__ import annotations
-
 import functools
 
 import pytest

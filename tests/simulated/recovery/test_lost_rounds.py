@@ -1,7 +1,5 @@
 """After a fault of one peer, the healthy ones lose no round, and the one that returns loses as little as it can."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 

@@ -1,7 +1,5 @@
 """A fault delays the next commit only once, by about one failure timeout."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A peer that a fault has not struck loses little work to it, and nobody loses any once it is over."""
 
-from __future__ import annotations
-
 import asyncio
 from statistics import median_high
 from unittest.mock import Mock

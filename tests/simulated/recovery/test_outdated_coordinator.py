@@ -1,7 +1,5 @@
 """A coordinator that learns during matchmaking that it is behind makes no fork. False claims of that delay nobody."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 from typing import Any

@@ -1,7 +1,5 @@
 """A partition that heals ends in one head, within the bound of docs/spec/protocol.md ("After a partition")."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A node that spares its disk saves no progress and few checkpoints. A crash must still lose no commit."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Inner steps that no commit has averaged yet are saved to disk. These tests check what survives a crash."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

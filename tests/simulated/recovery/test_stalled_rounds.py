@@ -1,7 +1,5 @@
 """A sealed round ends soon, although its leader's link collapses, or a member never takes part."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """When any peer's trainer dies, the other peers see only a smaller roster."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

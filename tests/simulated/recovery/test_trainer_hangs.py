@@ -1,7 +1,5 @@
 """A hung trainer delays the peers that need it for a quorum only for a bounded time."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Concurrent rounds of several fragments on the simulated network: exact results, ordered commits and no idle time."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 from typing import Any

@@ -1,7 +1,5 @@
 """Undelivered control messages must not keep an available peer out of round after round."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs with a higher ``codec.density``, in which nodes, latecomers and archives must agree on the bytes."""
 
-from __future__ import annotations
-
 import pytest
 
 from ..archive import Archived

@@ -1,7 +1,5 @@
 """Islands that encode on their own device, alone and beside islands that encode on the host, in simulation."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The nodes of a run with ``round.nodes`` divide one batch by speed, keep its budget, and stand by if they are many."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Peers behind NAT take part in rounds as long as at least one peer can be dialled."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 from statistics import median

@@ -1,7 +1,5 @@
 """Fragments on the simulated network: their rounds are exact, take turns and each carry a share of the traffic."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 from typing import Any

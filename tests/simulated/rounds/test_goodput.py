@@ -1,7 +1,5 @@
 """Ways in which a swarm of honest peers can waste their time. The harness must find nothing wrong with any of them."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from statistics import median

@@ -1,7 +1,5 @@
 """Helpers reduce for the members, earn their share, and are never needed."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

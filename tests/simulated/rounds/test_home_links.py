@@ -1,7 +1,5 @@
 """Rounds on home links: any mix of open ports works, and no single member can waste the run."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A member that lacks some averages when the others commit gets them from the other members afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

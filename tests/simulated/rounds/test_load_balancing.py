@@ -1,7 +1,5 @@
 """Partition sizes follow the link rates that peers measure, in a simulated swarm with unequal links."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from statistics import fmean

@@ -1,7 +1,5 @@
 """The low-rank codec in a swarm: all peers decode the same values despite churn, and invalid input is refused."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 from typing import Any

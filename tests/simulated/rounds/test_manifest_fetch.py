@@ -1,7 +1,5 @@
 """How a client gets a run's manifest from its peers."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """A run whose nodes train through rounds does not depend on the one node with an open port, nor on its relay."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Training during rounds (overlap) on the simulated network: results are exact whether a round commits or aborts."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 from typing import Any

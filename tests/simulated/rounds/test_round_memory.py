@@ -1,7 +1,5 @@
 """Finished rounds give their memory back without help from the cyclic garbage collector."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

@@ -1,7 +1,5 @@
 """Rounds triggered by time or by the swarm's tokens, weighting rules and radial averaging, in simulation."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 from typing import Any

@@ -1,7 +1,5 @@
 """An outsider counts a run's latest single-peer commits from verified logs."""
 
-from __future__ import annotations
-
 import asyncio
 
 from atoll.protocol.status.follower import AGAIN, Follower

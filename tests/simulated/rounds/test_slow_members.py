@@ -1,7 +1,5 @@
 """Rounds that follow the faster majority: slow links delay nobody, and still contribute."""
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 

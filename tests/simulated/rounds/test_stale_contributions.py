@@ -1,7 +1,5 @@
 """Contributions that have missed rounds are shortened, discounted or dropped, and are never counted twice."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Boxes on the simulated network: their placement, their lanes, their shared link and their credit."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The positions of packed examples reach every stage of a lane."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from ..lanes import FakeStage, StagedRun, staged_manifest

@@ -1,7 +1,5 @@
 """Lanes of pipeline stages on the simulated network: forming, steps, failures, placement and invalid frames."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

@@ -1,7 +1,5 @@
 """A peer knows only the passes that it has seen itself, and must get by until it has seen the others."""
 
-from __future__ import annotations
-
 import asyncio
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Swarms whose owner signs anchors."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

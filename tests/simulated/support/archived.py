@@ -1,7 +1,5 @@
 """Swarms with an archive."""
 
-from __future__ import annotations
-
 from .anchored import build, until
 
 ENDLESS = {"rounds": 10**6}

@@ -1,7 +1,5 @@
 """A swarm with one hostile member of the all-reduce, and checks of the outcome."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Swarms in which some islands encode on their device."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The honest peers of a swarm, and ways for another peer to misbehave."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

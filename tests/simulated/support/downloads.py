@@ -1,7 +1,5 @@
 """Downloads the model of a served run."""
 
-from __future__ import annotations
-
 import contextlib
 
 from atoll.node.models.catalog import spec_of

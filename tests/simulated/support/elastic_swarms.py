@@ -1,7 +1,5 @@
 """Small swarms with the rules of a new run."""
 
-from __future__ import annotations
-
 import asyncio
 
 from ..swarm import Swarm, manifest

@@ -1,7 +1,5 @@
 """Small swarms behind a relay, whose rounds take as long as their links need."""
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 

@@ -1,7 +1,5 @@
 """A scenario in which a peer catches up from a checkpoint."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

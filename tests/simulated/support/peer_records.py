@@ -1,7 +1,5 @@
 """Directory records for the tests of status reports."""
 
-from __future__ import annotations
-
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.messages import Head

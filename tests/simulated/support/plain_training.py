@@ -1,7 +1,5 @@
 """What a swarm's islands trained, and what plain training gives for the same samples."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

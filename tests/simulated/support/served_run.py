@@ -1,7 +1,5 @@
 """A steered run that a real bootstrap peer serves."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A swarm with one slow link."""
 
-from __future__ import annotations
-
 from atoll.protocol.base.rates import Caps
 
 from ..swarm import Swarm, manifest

@@ -1,7 +1,5 @@
 """Builds small swarms, and runs them to their end."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

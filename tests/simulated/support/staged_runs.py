@@ -1,7 +1,5 @@
 """Drives runs with stages."""
 
-from __future__ import annotations
-
 import math
 
 ONE_LANE = {"quorum": 1, "rounds": 1000}

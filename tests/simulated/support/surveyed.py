@@ -1,7 +1,5 @@
 """Measures a simulated run as ``atoll status`` does, and compares that with the simulator's ledger."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import contextmanager

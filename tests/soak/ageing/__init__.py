@@ -6,8 +6,6 @@ identities, 10 changes and 3 restarts, and other durations hold their share of t
 process's RAM and of each folder. Ctrl-C ends the run with the figures so far.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The processes of the ageing run, and the people who start and stop them."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

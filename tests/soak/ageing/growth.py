@@ -1,7 +1,5 @@
 """Samples the RAM of the lasting processes and the size of their folders, and fits lines to both."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import statistics

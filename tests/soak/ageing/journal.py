@@ -1,7 +1,5 @@
 """What the event logs of the ageing run tell: its commits, its members, their digests and their warnings."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """What the benchmarks share: rows that are taken up again, and rows that say why there are no others."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import os

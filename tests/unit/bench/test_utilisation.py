@@ -1,7 +1,5 @@
 """What a trainer's time goes into, as nodes tell it, and as ``bench.utilisation`` compares it."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Signs manifests with the command line, and writes their checkpoints."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Which commit ``atoll anchor`` signs for, and what it refuses to."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The command line: quick help, one-line errors with documented exit codes, nothing lost."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """What ``--init-from`` keeps of the old run, and the options of ``export`` and ``generate``."""
 
-from __future__ import annotations
-
 import json
 import shutil
 

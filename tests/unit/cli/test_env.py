@@ -1,7 +1,5 @@
 """``atoll env``, with the real pip in a new environment, and with packages that the test makes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import sysconfig

@@ -1,7 +1,5 @@
 """The model options of ``atoll manifest new``, and ``atoll export`` and ``generate`` on what they produce."""
 
-from __future__ import annotations
-
 import json
 import shutil
 

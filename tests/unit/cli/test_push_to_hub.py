@@ -1,7 +1,5 @@
 """``atoll export --push-to-hub``, against a local imitation of the Hub."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The density that a new ``sparse`` run gets, and what becomes of it in drafts and comparisons."""
 
-from __future__ import annotations
-
 import pytest
 
 from atoll.__main__ import run

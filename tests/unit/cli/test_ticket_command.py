@@ -1,7 +1,5 @@
 """``atoll ticket`` and ``manifest new --admit``, as far as they need no network."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """``atoll verify`` on the state folder of a released node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The current code opens the files that version 0.1.0 wrote (tests/fixtures/v1)."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The current code opens the files of protocol 10 that version 0.9.0 wrote (tests/fixtures/v10)."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

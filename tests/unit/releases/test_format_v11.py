@@ -1,7 +1,5 @@
 """The current code opens the files of protocol 11 that version 0.10.0 wrote (tests/fixtures/v11)."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """The current code opens the files of protocol 12 that version 0.11.0 wrote (tests/fixtures/v12)."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

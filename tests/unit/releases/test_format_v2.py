@@ -1,7 +1,5 @@
 """The current code opens the files of protocol 2 that version 0.2.0 wrote (tests/fixtures/v2)."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

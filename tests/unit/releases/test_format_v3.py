@@ -1,7 +1,5 @@
 """The current code opens the files of protocol 3 that version 0.2.0 wrote (tests/fixtures/v3)."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

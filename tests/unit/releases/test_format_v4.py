@@ -1,7 +1,5 @@
 """The current code opens the files of protocol 4 that version 0.3.0 wrote (tests/fixtures/v4)."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The current code opens the files of protocol 5 that version 0.4.0 wrote (tests/fixtures/v5)."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

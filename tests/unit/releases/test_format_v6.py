@@ -1,7 +1,5 @@
 """The current code opens the files of protocol 6 that version 0.5.0 wrote (tests/fixtures/v6)."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

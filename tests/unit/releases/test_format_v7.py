@@ -1,7 +1,5 @@
 """The current code opens the files of protocol 7 that version 0.6.0 wrote (tests/fixtures/v7)."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The current code opens the files of protocol 8 that version 0.7.0 wrote (tests/fixtures/v8)."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The current code opens the files of protocol 9 that version 0.8.0 wrote (tests/fixtures/v9)."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """A stored run of each format goes through its upgrade, trains on, and verifies as one history."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import shutil

@@ -4,8 +4,6 @@ Events are looked up in the sources here, because most need a fault. tests/real/
 of the events that a run really writes.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 

@@ -1,7 +1,5 @@
 """Every recorded command, flag, argument, environment variable and exit code still works."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """A run with a retired merge rule or outer optimizer opens and continues after its upgrade, and no new one starts."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

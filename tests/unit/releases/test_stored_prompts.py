@@ -1,7 +1,5 @@
 """A prompt begins with BOS exactly if the texts did on which a checkpoint was trained."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

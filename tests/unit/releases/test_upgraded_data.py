@@ -1,7 +1,5 @@
 """An upgrade pins exactly the stored files again, and says whether their samples stay the same."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 from pathlib import Path

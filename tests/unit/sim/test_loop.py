@@ -3,8 +3,6 @@
 # Tasks that nobody keeps and loops that poll are what is tested here.
 # ruff: noqa: RUF006, ASYNC110
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

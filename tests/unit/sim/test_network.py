@@ -1,7 +1,5 @@
 """The simulated network: times, back-pressure, every kind of fault, the DHT, and one seed, one trace."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """The simulated relay: who needs it, its shared rate, its stream limits and its crash."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

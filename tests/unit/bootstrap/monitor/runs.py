@@ -1,7 +1,5 @@
 """Generated runs for the tests and the benchmark of the monitor."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 import random

@@ -1,7 +1,5 @@
 """``--on-checkpoint``: when the command runs, which of its output counts, and that its failures stay warnings."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shlex

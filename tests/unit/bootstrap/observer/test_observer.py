@@ -1,7 +1,5 @@
 """What an observer does as a node does."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """The archive's options, its delegation file and the server setups."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The bootstrap peer's own rules."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

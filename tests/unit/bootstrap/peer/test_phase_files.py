@@ -1,7 +1,5 @@
 """How the data of a later phase reaches a bootstrap peer, and from there the nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """What a run writes, and the keys of its peers, are never a part of its training text."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from pathlib import Path

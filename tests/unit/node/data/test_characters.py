@@ -1,7 +1,5 @@
 """This Python reads the same samples as Python 3.11, with which runs were stored."""
 
-from __future__ import annotations
-
 import pytest
 
 from atoll.node.data.formats.literals import read_literal

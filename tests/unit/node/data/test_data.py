@@ -1,7 +1,5 @@
 """Sources, split and pin of the data."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -1,7 +1,5 @@
 """Sample units map one to one to windows of text."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given, settings

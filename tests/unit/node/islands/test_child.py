@@ -1,7 +1,5 @@
 """The trainer child's behaviour at start-up and after errors."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from dataclasses import replace

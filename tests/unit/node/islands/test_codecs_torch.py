@@ -1,7 +1,5 @@
 """The codecs in torch, on CPU tensors (and on CUDA where there is one), against the protocol's own bytes."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The device replica, on the CPU and on CUDA if present, compared bit for bit with a peer that encodes on the host."""
 
-from __future__ import annotations
-
 import math
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """A compiler that hangs keeps neither its own node nor the others waiting for ever."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

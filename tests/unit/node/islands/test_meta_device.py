@@ -1,7 +1,5 @@
 """The device path on the ``meta`` device, which stands in for a GPU: a tensor that is left on the CPU fails."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

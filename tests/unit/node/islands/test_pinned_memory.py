@@ -1,7 +1,5 @@
 """Page-locking of shared memory, with a fake CUDA runtime."""
 
-from __future__ import annotations
-
 import itertools
 from contextlib import nullcontext
 from typing import Any

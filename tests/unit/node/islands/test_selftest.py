@@ -1,7 +1,5 @@
 """The self-test passes on the CPU, and notices a device that computes wrongly."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

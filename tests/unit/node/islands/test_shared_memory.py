@@ -1,7 +1,5 @@
 """Memory shared with the trainer child."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

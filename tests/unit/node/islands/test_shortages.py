@@ -1,7 +1,5 @@
 """How a trainer handles a lack of device memory: it shrinks the micro-batch, waits, and grows it again."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from types import SimpleNamespace

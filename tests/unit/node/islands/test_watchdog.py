@@ -1,7 +1,5 @@
 """The watchdog detects a hung child in bounded time, and does not mistake a slow child for one."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

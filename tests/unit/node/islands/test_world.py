@@ -1,7 +1,5 @@
 """The options, the choice of GPUs and the rendezvous of an island with several ranks. No rank is started here."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Tiny models of the Hugging Face model families."""
 
-from __future__ import annotations
-
 import torch
 import transformers
 

@@ -1,7 +1,5 @@
 """Pins, trains and edits tiny Hugging Face models."""
 
-from __future__ import annotations
-
 import json
 
 import numpy as np

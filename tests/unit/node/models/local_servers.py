@@ -1,7 +1,5 @@
 """Installs llama.cpp, its converter and Ollama, and runs their servers on 127.0.0.1."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Fixtures that serve a model from a mock Hub."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

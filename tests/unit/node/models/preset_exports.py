@@ -1,7 +1,5 @@
 """Exports untrained presets with a chosen tokenizer, chat template and system prompt."""
 
-from __future__ import annotations
-
 import json
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A model that is signed can take a step, and its parameters are counted on the model itself."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

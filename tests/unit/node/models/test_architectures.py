@@ -1,7 +1,5 @@
 """Mamba, hybrid, mixture-of-experts and multimodal models, and complete exports, against transformers and peft."""
 
-from __future__ import annotations
-
 import json
 
 import numpy as np

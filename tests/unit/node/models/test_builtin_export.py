@@ -1,7 +1,5 @@
 """Both architectures of the built-in model are ordinary models of transformers, and which one a new run gets."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

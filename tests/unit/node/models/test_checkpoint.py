@@ -1,7 +1,5 @@
 """Writing and reading checkpoint files."""
 
-from __future__ import annotations
-
 import json
 import os
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Each kind of export has the same tokens, answer and stop in llama.cpp and Ollama as in transformers."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """An export's chat template writes the system prompt of its training, and its tokenizer suits llama.cpp's converter."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

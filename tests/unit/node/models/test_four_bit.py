@@ -1,7 +1,5 @@
 """A base model in 4 bits stays the same on every CPU, whether it is evaluated or trained."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

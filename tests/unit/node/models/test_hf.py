@@ -1,7 +1,5 @@
 """Hugging Face and LoRA models behind ModelSpec: training, export and what is refused."""
 
-from __future__ import annotations
-
 import shutil
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Models from the Hub, against a local server that imitates its API for model repositories."""
 
-from __future__ import annotations
-
 import gc
 import os
 import shutil

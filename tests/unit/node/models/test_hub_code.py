@@ -1,7 +1,5 @@
 """Which processes refuse code from the Hub. tests/real/trainers/test_hub_code.py watches their requests."""
 
-from __future__ import annotations
-
 import ast
 import os
 import subprocess

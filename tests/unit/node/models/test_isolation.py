@@ -1,7 +1,5 @@
 """Packed examples and the balancing loss give the losses and gradients that transformers gives."""
 
-from __future__ import annotations
-
 import copy
 import json
 from dataclasses import replace

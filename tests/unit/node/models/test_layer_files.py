@@ -1,7 +1,5 @@
 """Stages fetch only their own layers, and signing keeps none."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """An export keeps its base's files, and means the same to transformers 4."""
 
-from __future__ import annotations
-
 import json
 import os
 import stat

@@ -1,7 +1,5 @@
 """A run that ``atoll.create_run`` has made from a transformers or peft model exports what that model computes."""
 
-from __future__ import annotations
-
 import json
 import sys
 

@@ -1,7 +1,5 @@
 """Checkpoints that are stored in FP8 or MXFP4."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The ids of BOS, EOS and padding in a model whose run has another tokenizer."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

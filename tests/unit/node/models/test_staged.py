@@ -1,7 +1,5 @@
 """Cutting models into stages, and the manifests of such runs."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

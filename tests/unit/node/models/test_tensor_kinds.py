@@ -1,7 +1,5 @@
 """Which tensors get weight decay, and which Muon updates."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 import transformers

@@ -1,7 +1,5 @@
 """The transformer, its layout, and the learner that steps it."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

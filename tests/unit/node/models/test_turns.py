@@ -1,7 +1,5 @@
 """A base model learns the markers of a chat template, and its exports compute what was trained."""
 
-from __future__ import annotations
-
 import json
 
 import numpy as np

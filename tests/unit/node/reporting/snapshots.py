@@ -1,7 +1,5 @@
 """A status snapshot, its output as a table and as JSON, and what a node prints for events."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

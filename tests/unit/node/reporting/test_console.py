@@ -1,7 +1,5 @@
 """A node's events in words, and the table of a run's peers."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

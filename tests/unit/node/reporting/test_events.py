@@ -1,7 +1,5 @@
 """The event log and the reader that follows it; the locked state folder."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

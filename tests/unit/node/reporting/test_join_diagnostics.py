@@ -1,7 +1,5 @@
 """What a node says while nobody in the run answers, and what peers say of the run they serve."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 

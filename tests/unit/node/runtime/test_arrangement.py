@@ -1,7 +1,5 @@
 """The choice between one card and several, from assumed speeds of the cards and of their link."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 

@@ -1,7 +1,5 @@
 """``atoll doctor --benchmark`` on the CPU. tests/cuda has the measurements on a card."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

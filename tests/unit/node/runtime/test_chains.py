@@ -1,7 +1,5 @@
 """Following, observing, exporting and holding a chain do the same in a run with one chain and in a run with stages."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """``--give-way`` and ``--pause-for``: the signals, and the decision that follows from them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The public name of a node that was given none."""
 
-from __future__ import annotations
-
 from atoll.node.runtime.names import public_name
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.peer_records import check_name

@@ -1,7 +1,5 @@
 """The reasons for which a node rests, and the commands that give them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """What a node makes of a manifest before it takes part."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from functools import partial

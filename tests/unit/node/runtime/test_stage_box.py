@@ -1,7 +1,5 @@
 """The first node's supervision of a box, with stand-ins for the nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A node keeps Linux and Windows awake, and its service keeps WSL2 running."""
 
-from __future__ import annotations
-
 import asyncio
 import getpass
 import os

@@ -1,7 +1,5 @@
 """``atoll doctor``, ``atoll plan`` and the trainers come to the same settings and the same verdict."""
 
-from __future__ import annotations
-
 import functools
 import json
 from itertools import product

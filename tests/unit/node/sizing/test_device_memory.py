@@ -1,7 +1,5 @@
 """The model of device memory, compared with the tensors that a learner really holds."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Builds and trains small learners."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tiny pretrained models that can be cut into stages."""
 
-from __future__ import annotations
-
 import torch
 import transformers
 

@@ -1,7 +1,5 @@
 """A trainer keeps compiled code only if it is right and faster, and refuses a card that miscalculates."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

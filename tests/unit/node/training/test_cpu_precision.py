@@ -1,7 +1,5 @@
 """A CPU computes in bfloat16 if it has the instructions, and a timing finds them faster for the model."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

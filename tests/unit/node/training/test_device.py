@@ -1,7 +1,5 @@
 """Choosing a device on machines that are simulated by replacing torch's queries and nvidia-smi."""
 
-from __future__ import annotations
-
 import warnings
 from types import SimpleNamespace
 

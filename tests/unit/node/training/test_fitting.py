@@ -1,7 +1,5 @@
 """The learner's ways to save memory, float16 with loss scaling, and compilation."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

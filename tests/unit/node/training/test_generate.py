@@ -1,7 +1,5 @@
 """Text from parameters and checkpoints."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

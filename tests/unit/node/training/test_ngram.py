@@ -1,7 +1,5 @@
 """The unigram, bigram and trigram baselines."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """The shift from inputs to targets and the loss each have one place."""
 
-from __future__ import annotations
-
 import re
 
 from tests.support.source_tree import INSTALLED, sources

@@ -1,7 +1,5 @@
 """Learning rates along the run, and Muon."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import weakref

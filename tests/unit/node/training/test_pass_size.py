@@ -1,7 +1,5 @@
 """How a step that can be interrupted is cut into passes, on a clock that knows only their cost."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import numpy as np

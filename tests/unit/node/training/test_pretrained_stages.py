@@ -1,7 +1,5 @@
 """A lane of a Hugging Face model, with or without LoRA, has the loss and the gradients of transformers and peft."""
 
-from __future__ import annotations
-
 import numpy as np
 import peft
 import pytest

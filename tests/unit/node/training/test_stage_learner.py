@@ -1,7 +1,5 @@
 """The stages of a model compute what the whole model computes."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from functools import partial

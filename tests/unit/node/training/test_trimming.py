@@ -1,7 +1,5 @@
 """Trimmed passes compute less, and give the loss and the gradients of transformers."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

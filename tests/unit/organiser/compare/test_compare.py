@@ -1,7 +1,5 @@
 """What ``atoll compare`` makes of manifests, studies and finished runs; no run is made here."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """``atoll compare`` shows results stored by format version 1, and refuses manifests that it cannot train."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A comparison runs what a new run does, with its divided batch, seats and budget, and states the cost in tokens."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from dataclasses import replace

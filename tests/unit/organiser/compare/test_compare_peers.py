@@ -1,7 +1,5 @@
 """A simulated comparison ends with the same weights as real peers that train in the same way."""
 
-from __future__ import annotations
-
 import asyncio
 
 import numpy as np

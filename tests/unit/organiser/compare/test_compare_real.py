@@ -1,7 +1,5 @@
 """How ``atoll compare`` watches over real nodes; no process is started here."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Simulated peers: every inner step counts once, whatever the rule."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from itertools import pairwise

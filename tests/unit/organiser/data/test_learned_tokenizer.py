@@ -1,7 +1,5 @@
 """A tokenizer that is learned from the data, and the sample from which it is learned."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import random

@@ -1,7 +1,5 @@
 """Folders from which a run starts: a bare configuration, and an export of the built-in model."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Surveys of runs that behave exactly as the planner predicts for their true machines."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import NamedTuple
 

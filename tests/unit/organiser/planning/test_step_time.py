@@ -1,7 +1,5 @@
 """A planned step counts the tokens that are computed, and the host's time for each pass."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

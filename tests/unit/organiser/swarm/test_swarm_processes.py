@@ -1,7 +1,5 @@
 """The swarm's children end when asked, when killed, and when the swarm itself is killed."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """What the event logs of a swarm add up to: ledger, report, budget, plot."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """The thinning of an archive's checkpoints."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from atoll.protocol.archive.history import thinned

@@ -1,7 +1,5 @@
 """The two directions of a reduce stream."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

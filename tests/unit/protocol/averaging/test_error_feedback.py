@@ -4,8 +4,6 @@ Three peers on one chain. Each round every peer trains, some rounds are void, an
 contributes; what a reducer does is done here by the specification (docs/spec/protocol.md, "Averaged chunks").
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Several rounds in flight: places in the chain, and what each was frozen with."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 

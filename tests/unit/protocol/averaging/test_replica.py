@@ -1,7 +1,5 @@
 """How a commit changes the global state at a peer."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """The tasks of a peer, and when its main task looks again."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Ctrl-Z, and what a parent learns from a child that has failed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

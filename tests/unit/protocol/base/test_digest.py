@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from atoll.protocol.base.digest import blake3_digest
 
 

@@ -1,7 +1,5 @@
 """The exception tree says whose fault an error is; what is local is held against nobody."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from typing import Any

@@ -1,7 +1,5 @@
 """What peers must agree on is the same on every Python. The nightly jobs run these tests on each."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

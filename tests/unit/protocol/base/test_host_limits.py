@@ -1,7 +1,5 @@
 """The CPU and memory limits of a container."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

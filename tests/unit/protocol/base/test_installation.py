@@ -1,7 +1,5 @@
 """The recommended commands suit the way in which atoll was installed."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Nothing that others say steers the terminal of who reads it."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 from pathlib import Path

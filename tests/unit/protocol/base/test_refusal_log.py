@@ -1,7 +1,5 @@
 """A flood of refusals is counted, not written down."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from atoll.protocol.base.refusal_log import MAX_PEERS, OF_A_PEER, OF_ALL, WINDOW, Refusals

@@ -1,7 +1,5 @@
 """What a signal ends with, and how: in processes of their own."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Noticing that the own process did not run."""
 
-from __future__ import annotations
-
 import asyncio
 
 from atoll.protocol.base.stall_detector import StallDetector

@@ -1,7 +1,5 @@
 """A state folder is held by one process, which finds in it what its predecessor left."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

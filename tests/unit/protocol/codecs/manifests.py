@@ -1,7 +1,5 @@
 """Manifests that select a codec."""
 
-from __future__ import annotations
-
 from atoll.protocol.rules.manifest import Manifest
 
 from ....support.unsigned_manifest import unsigned_manifest

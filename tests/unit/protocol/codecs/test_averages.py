@@ -1,7 +1,5 @@
 """Averaged chunks of sparse contributions, whose length depends on what they hold."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

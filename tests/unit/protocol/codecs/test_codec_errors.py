@@ -1,7 +1,5 @@
 """What each codec says that it loses at most, against what it loses."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """The denser forms of ``sparse``: their bytes, their averages, and the manifest field that selects them."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

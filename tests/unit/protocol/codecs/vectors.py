@@ -1,7 +1,5 @@
 """Test vectors for codecs, and a reference encoder."""
 
-from __future__ import annotations
-
 import functools
 import struct
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """How tensors are packed into fragments and cut into chunks, and what a peer counts for each."""
 
-from __future__ import annotations
-
 from itertools import chain
 from pathlib import Path
 

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import functools
 import struct
 from fractions import Fraction

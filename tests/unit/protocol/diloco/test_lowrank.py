@@ -1,7 +1,5 @@
 """Matrices as factors: what travels, what it is decoded to, and that all peers decode the same."""
 
-from __future__ import annotations
-
 import functools
 from itertools import pairwise
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a contribution weighs, and that a statement cannot make it weigh more than the rule allows."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import pytest

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """The rules of overlap, on one peer with a deterministic toy problem: no inner step lost, none counted twice."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 

@@ -3,8 +3,6 @@
 Contributions go through the protocol's own steps: the sender's norms, the reducer's sums, averaged chunks, the replica.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """When a round is due, by steps, tokens or time: what a peer reports of itself, and what follows from all reports."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, NamedTuple
 

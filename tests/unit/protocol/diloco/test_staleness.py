@@ -1,7 +1,5 @@
 """What has missed rounds: ages, and what they make of what a peer states."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Whose claims are doubted, and for how long."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

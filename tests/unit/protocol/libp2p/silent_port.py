@@ -1,7 +1,5 @@
 """A port that never answers."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Whom to look for: who is missed is found, whoever stands before."""
 
-from __future__ import annotations
-
 import random
 
 from atoll.protocol.libp2p.peers.address_book import MISSED_AFTER, MOST, Acquaintances

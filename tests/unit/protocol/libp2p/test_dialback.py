@@ -1,7 +1,5 @@
 """Certificates that strangers show to who dials them back: whatever is in them, it is nobody."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import ssl

@@ -1,7 +1,5 @@
 """Whether somebody listens at one of a peer's addresses, most of which may lead nowhere."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

@@ -1,8 +1,6 @@
 """What others send and tell ends no part of the transport or the DHT. The daemon is a stand-in: real ones are in
 tests/real."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import gc

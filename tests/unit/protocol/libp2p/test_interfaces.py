@@ -1,7 +1,5 @@
 """A machine with many networks: others learn first the addresses at which they can dial it."""
 
-from __future__ import annotations
-
 import struct
 import time
 from ipaddress import IPv4Address, IPv4Network, IPv6Network

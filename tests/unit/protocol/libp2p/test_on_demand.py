@@ -1,7 +1,5 @@
 """Packages of others whose parts are imported when they are asked for."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Callable, Iterator

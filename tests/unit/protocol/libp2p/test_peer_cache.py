@@ -1,7 +1,5 @@
 """Peers on disk: what was met is found again, whatever happens to the file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from atoll.protocol.libp2p.peers.peer_cache import AWAY, FILE, KEPT, OFTEN, PeerBook

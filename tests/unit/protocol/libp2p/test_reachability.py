@@ -1,7 +1,5 @@
 """Whether a peer can be reached: what counts of the answers, how long it takes to be believed, what others may ask."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import sys

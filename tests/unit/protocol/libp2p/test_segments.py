@@ -1,7 +1,5 @@
 """Segments over socket pairs, and over a slow link made of one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

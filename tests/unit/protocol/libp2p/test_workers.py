@@ -1,7 +1,5 @@
 """The threads behind ``offload`` behave like ``run_in_executor``."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

@@ -1,7 +1,5 @@
 """Doing without somebody for a while."""
 
-from __future__ import annotations
-
 from atoll.protocol.membership.backoff import Backoff
 from atoll.protocol.wire.transport import PeerId
 

@@ -1,7 +1,5 @@
 """What a peer states of its link, from rounds, probes and transfers."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Measuring a link alone, over simulated links: what is found, who is refused, and what a hostile partner costs."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Mapping

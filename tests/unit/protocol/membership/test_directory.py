@@ -1,7 +1,5 @@
 """Whom a peer keeps in mind, where very many come and go."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

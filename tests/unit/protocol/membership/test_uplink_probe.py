@@ -1,7 +1,5 @@
 """The first measurement of an uplink, over simulated links."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

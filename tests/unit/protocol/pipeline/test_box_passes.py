@@ -1,7 +1,5 @@
 """The pass of a box: who can claim membership, and what a box's id admits."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

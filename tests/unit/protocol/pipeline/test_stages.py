@@ -1,7 +1,5 @@
 """The placement of nodes, the joining of stages' states, and the separation of their records."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import numpy as np

@@ -1,7 +1,5 @@
 """What a lane does with a step whose values are not finite."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from unittest import mock

@@ -1,7 +1,5 @@
 """A manifest whose run id is known, and its owner."""
 
-from __future__ import annotations
-
 from atoll.protocol.wire.identity import Ed25519Signer
 
 from ....support.unsigned_manifest import unsigned_manifest

@@ -1,7 +1,5 @@
 """The rules that make a roster and a commit valid: each is broken by itself, in what keeps all others."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

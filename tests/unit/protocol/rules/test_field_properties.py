@@ -1,7 +1,5 @@
 """The properties of manifest fields. Existing runs and their ids depend on them, so entries may only be added."""
 
-from __future__ import annotations
-
 from atoll.organiser.drafts.features import WITH_ROBUST
 from atoll.organiser.drafts.settings import NEW_RUN
 from atoll.organiser.steering.changes import BELONGING

@@ -1,7 +1,5 @@
 """Parts by the links that members state: all reducers are done together, and a false statement has its bound."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A chain of commits, and stores that hold it."""
 
-from __future__ import annotations
-
 from atoll.protocol.base.disk import Disk, MemoryDisk
 from atoll.protocol.storage.store import Store
 from tests.unit.runchain import Run

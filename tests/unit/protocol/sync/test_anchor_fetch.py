@@ -1,7 +1,5 @@
 """A newcomer is shown that the anchor is behind a head, and what it does not believe."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

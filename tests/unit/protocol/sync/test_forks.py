@@ -1,7 +1,5 @@
 """What is lost in going over to another chain."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any

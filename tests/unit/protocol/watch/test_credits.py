@@ -1,7 +1,5 @@
 """Counting the contributions in the state folders of released versions, also with gaps and damage."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

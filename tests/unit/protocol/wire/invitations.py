@@ -1,7 +1,5 @@
 """An invitation, and the address that carries it."""
 
-from __future__ import annotations
-
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer
 from atoll.protocol.wire.ticket import (

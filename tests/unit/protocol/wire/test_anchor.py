@@ -1,7 +1,5 @@
 """Anchors: the record, what a disk knows of it, and which heads it makes worth a look."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Multiaddresses in binary, as the p2p daemon gets them: whatever a peer may be told to dial has such a form."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Which delegated anchors a peer adopts."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Whose records a node keeps under one key of the DHT."""
 
-from __future__ import annotations
-
 import random
 
 from atoll.protocol.wire.record_bucket import Shelf, Term

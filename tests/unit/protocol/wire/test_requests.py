@@ -1,7 +1,5 @@
 """One request and one reply, on the simulated network."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Places for streams that others open: by standing, so that nobody keeps out a member of a round."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

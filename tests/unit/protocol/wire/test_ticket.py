@@ -1,7 +1,5 @@
 """Tickets, badges and invitations, and the entries that peers keep about them."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

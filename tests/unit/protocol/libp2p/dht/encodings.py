@@ -1,7 +1,5 @@
 """Encodes DHT values as hivemind does."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

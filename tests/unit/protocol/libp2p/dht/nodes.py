@@ -1,7 +1,5 @@
 """DHT nodes that call each other in one process."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from types import SimpleNamespace

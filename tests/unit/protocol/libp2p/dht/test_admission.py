@@ -1,7 +1,5 @@
 """The DHT of a run with tickets."""
 
-from __future__ import annotations
-
 import asyncio
 
 from atoll.protocol.wire.transport import DHT_READ, DHT_WRITE

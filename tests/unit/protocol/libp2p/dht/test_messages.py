@@ -1,7 +1,5 @@
 """What strangers send in the DHT is read strictly, whatever it is; hivemind itself is the other side."""
 
-from __future__ import annotations
-
 import math
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """What one peer's calls may cost another."""
 
-from __future__ import annotations
-
 from atoll.protocol.libp2p.dht import rate_limit as allowance
 from atoll.protocol.libp2p.dht.messages import MAX_SUBKEYS, MAX_VALUE
 from atoll.protocol.libp2p.dht.rate_limit import Allowance

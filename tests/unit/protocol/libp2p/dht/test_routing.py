@@ -1,7 +1,5 @@
 """Which nodes of the DHT a node knows."""
 
-from __future__ import annotations
-
 from atoll.protocol.libp2p.daemon.hivemind_import import PeerID
 from atoll.protocol.libp2p.dht.routing import BUCKET, SPARE, NodeTable, node_id_of
 from atoll.protocol.wire.identity import base58_decode, peer_id_of

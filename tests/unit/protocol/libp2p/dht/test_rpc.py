@@ -1,8 +1,6 @@
 """Strangers in the run's DHT: whatever they ask, store or answer, others go on. The nodes are whole but for their
 daemons: a call is handed over as bytes."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import os

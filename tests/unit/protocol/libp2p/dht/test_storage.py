@@ -1,7 +1,5 @@
 """What one node has of the run's records."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Collection
