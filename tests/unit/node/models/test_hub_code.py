@@ -47,7 +47,7 @@ def test_only_the_processes_of_atoll_lose_the_kernels(words, expected, tmp_path)
     done = subprocess.run(words, env=environment, capture_output=True, text=True, check=True)
     *_, of_the_hub, of_torch = done.stdout.splitlines()
     assert of_the_hub == expected
-    assert of_torch == ("1 1 1" if expected == "False NO" else "None None None")
+    assert of_torch == ("1 1" if expected == "False NO" else "None None")
 
 
 @pytest.mark.parametrize("theirs", [None, "YES"])

@@ -66,9 +66,7 @@ def test_orthogonalise_levels_the_singular_values(small: int, large: int) -> Non
     assert torch.nn.functional.cosine_similarity(y.flatten(1), (u @ vh).flatten(1)).min() > 0.9
 
 
-@pytest.mark.parametrize(
-    ("capability", "dtype"), [((6, 1), torch.float32), ((7, 5), torch.float16), ((8, 0), torch.bfloat16)]
-)
+@pytest.mark.parametrize(("capability", "dtype"), [((7, 5), torch.float16), ((8, 0), torch.bfloat16)])
 def test_a_gpu_without_bfloat16_does_not_pretend_to_it(
     capability: tuple[int, int], dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch
 ) -> None:

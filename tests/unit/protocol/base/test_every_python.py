@@ -1,4 +1,4 @@
-"""What peers must agree on is the same on every Python. The nightly jobs run these tests on each."""
+"""What peers must agree on is the same on every Python."""
 
 import re
 import subprocess
