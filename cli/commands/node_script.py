@@ -10,7 +10,7 @@ from typing import Any
 import typer
 from typer.core import TyperCommand
 
-from atoll.installation import own_program, with_own_programs
+from atoll.installation import with_own_programs
 from atoll.node.reporting.console import LogStyle
 from atoll.node.runtime.joining import names_run
 from atoll.node.runtime.options import LoopCommand
@@ -60,9 +60,12 @@ def given_command(ctx: typer.Context, defaults: Mapping[str, Any]) -> LoopComman
             if ctx.params[name] not in (defaults[name], (), []):
                 raise UsageError(f"{_spelled(ctx, name)} does not apply to a command, because {reason}; leave it out")
     environment = dict(ctx.obj.get("environment", os.environ))
-    if os.sep not in words[0] and own_program(words[0]):  # After pipx, the `python` on the PATH cannot import atoll.
+    # After pipx, the `python` on the PATH cannot import atoll, and any command may call it, as `bash run.sh` does.
+    # A Python that is named by its path keeps the user's PATH, which may have the programs of its environment.
+    is_chosen_python = os.sep in words[0] and _is_python(words[0])
+    if not is_chosen_python:
         environment = with_own_programs(environment)
-    elif shutil.which(words[0]) is None:
+    if shutil.which(words[0], path=environment.get("PATH")) is None:
         raise UsageError(
             f"there is no program {words[0]!r} to run; give its path. A Python file needs `python` before it, and the "
             "node's options go before --"
@@ -76,10 +79,14 @@ def given_command(ctx: typer.Context, defaults: Mapping[str, Any]) -> LoopComman
     return LoopCommand(words, environment, keeps_off_stdout=ctx.params["log"] == LogStyle.json)
 
 
+def _is_python(program: str) -> bool:
+    return re.fullmatch(r"python[\d.]*", os.path.basename(program)) is not None
+
+
 def _script_in(words: Sequence[str]) -> str | None:
     """Return the file of the first ``python FILE.py`` among these words."""
     for program, file in pairwise(words):
-        if re.fullmatch(r"python[\d.]*", os.path.basename(program)) and re.fullmatch(r"[^-].*\.py", file):
+        if _is_python(program) and re.fullmatch(r"[^-].*\.py", file):
             return file
     return None
 

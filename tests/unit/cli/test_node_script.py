@@ -1,9 +1,10 @@
 """How ``atoll node`` reads the command after ``--``."""
 
+import os
 import plistlib
-import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -43,13 +44,41 @@ def test_the_words_after_the_dashes_belong_to_the_script(started):
     assert (started[0].command.words, started[1].command) == (words, None)
 
 
-def test_python_is_that_of_atoll_although_pipx_keeps_it_off_the_path(started, tmp_path):
-    assert run(["node", ADDRESS, "--", "python", "-c", "import sys; print(sys.prefix)"], {"PATH": str(tmp_path)}) == 0
-    command = started[0].command
-    assert subprocess.check_output(command.words, env=command.environment, text=True).strip() == sys.prefix
+@pytest.fixture
+def activated(tmp_path):
+    """The variables of a shell in which another environment is active. Its programs print "other"."""
+    folder = tmp_path / "other" / "bin"
+    folder.mkdir(parents=True)
+    for name in ("python", "launcher"):
+        (folder / name).write_text("#!/bin/sh\necho other\n")
+        (folder / name).chmod(0o755)
+    return {"PATH": os.pathsep.join([str(folder), os.defpath])}
 
-    assert run(["node", ADDRESS, "--", shutil.which("sh")], {"PATH": str(tmp_path)}) == 0
-    assert started[1].command.environment == {"PATH": str(tmp_path)}
+
+def output_of(command):
+    return subprocess.check_output(command.words, env=command.environment, text=True).strip()
+
+
+@pytest.mark.parametrize(
+    "line", ["python train.py", "env X=1 python train.py", "sh run.sh", "/bin/sh run.sh", "./run.sh", "./train.py"]
+)
+def test_every_command_finds_the_python_of_atoll_although_pipx_keeps_it_off_the_path(started, activated, line):
+    scripts = {
+        Path("train.py"): "#!/usr/bin/env python\nimport sys; print(sys.prefix)\n",
+        Path("run.sh"): "#!/bin/sh\npython train.py\n",
+    }
+    for file, text in scripts.items():
+        file.write_text(text)
+        file.chmod(0o755)
+    assert run(["node", ADDRESS, "--", *line.split()], activated) == 0
+    assert output_of(started[0].command) == sys.prefix
+
+
+def test_another_environment_serves_a_python_that_is_named_by_path_and_programs_that_atoll_lacks(started, activated):
+    assert run(["node", ADDRESS, "--", "other/bin/python", "train.py"], activated) == 0
+    assert run(["node", ADDRESS, "--", "launcher"], activated) == 0
+    assert [output_of(options.command) for options in started] == ["other", "other"]
+    assert started[0].command.environment == activated
 
 
 @pytest.mark.parametrize(
