@@ -47,6 +47,7 @@ from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.tables.values import Scalar
 from atoll.protocol.sync.files import files_beside
 from atoll.protocol.wire.identity import load_or_create_identity
+from atoll.start_method import require_main_guard
 
 ASSUMED_BATCH = 32
 """The samples per step by which first leases are sized if the organiser gives no batch size.
@@ -139,6 +140,7 @@ def create_run(
     Raises:
         AtollError: A setting is invalid, the model cannot be averaged, or a file cannot be written.
     """
+    require_main_guard("create_run")
     path, tensors, world = Path(path).expanduser(), ModuleTensors(model), World(distributed)
     raw: dict[str, Any] = {
         "name": name if name is not None else path.stem,

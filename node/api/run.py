@@ -44,6 +44,7 @@ from atoll.protocol.base.units import parse_duration
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.address import announce_addresses
 from atoll.protocol.wire.peer_records import check_name
+from atoll.start_method import require_main_guard
 
 from .arguments import check_arguments, console_echo
 from .batches import BatchHashes
@@ -161,6 +162,7 @@ def join(
             then names the first tensor or module that differs. Its subclass ``RunOver`` says that the run has ended
             while this peer waited for a seat.
     """
+    require_main_guard("join")
     if model is None and isinstance(address, torch.nn.Module):
         address, model = None, address
     if model is None:

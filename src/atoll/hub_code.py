@@ -4,7 +4,7 @@ Nothing pins such code, so a node or a server with the owner's key would run wha
 libraries have no switch for all of it, so the packages that fetch it are made impossible to import. Code that comes
 with a model is refused where the model is loaded, by ``trust_remote_code=False``.
 
-A program that imports atoll is not changed. Only the children that atoll starts for it are.
+This does not apply to a program that imports atoll, but only to the children that atoll starts for it.
 """
 
 import os

@@ -156,7 +156,8 @@ class Process:
     """One ``atoll`` process in a session of its own, with what it wrote and logged.
 
     network: a network namespace of ``ip netns`` to live in.
-    module: what is run, and the arguments that it takes out before ``atoll`` has the others.
+    module: what is run, and the arguments that it takes out before ``atoll`` has the others. If it is empty, the
+        first argument is a script.
     python: the interpreter, whose environment has atoll.
     """
 
@@ -181,7 +182,7 @@ class Process:
         self._tail.poll()  # what an earlier process of this folder wrote is not this one's
         with self.out.open("wb") as out, self.err.open("wb") as err:
             self.popen = subprocess.Popen(
-                [python, "-m", *module, *arguments],
+                [python, "-m", *module, *arguments] if module else [python, *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=out,
                 stderr=err,

@@ -39,6 +39,10 @@ finally:
     note("left")
 note(f"result {model.bias.item()}")
 """
+WITH_WORKER = LOOP.replace(
+    "while not run.finished:",
+    "for _ in torch.utils.data.DataLoader(range(64), 4, sampler=run.sampler(range(64)), num_workers=1):",
+)
 TRAINER = """
 import transformers
 
@@ -54,7 +58,7 @@ class Noting(transformers.TrainerCallback):
 model = Model(4, 1)
 settings = transformers.TrainingArguments(
     sys.argv[1] + ".out", max_steps=10**6, learning_rate=1, lr_scheduler_type="constant", use_cpu=True,
-    save_strategy="no", disable_tqdm=True,
+    save_strategy="no", disable_tqdm=True, dataloader_num_workers=1,
 )
 data = [{"inputs": torch.rand(4), "labels": 0} for _ in range(64)]
 try:
@@ -83,7 +87,7 @@ trainer = lightning.Trainer(
     callbacks=[atoll.LightningCallback()],
 )
 try:
-    trainer.fit(model, torch.utils.data.DataLoader(torch.rand(64, 4), 4))
+    trainer.fit(model, torch.utils.data.DataLoader(torch.rand(64, 4), 4, num_workers=1))
 finally:
     note("left")
 note(f"result {model.bias.item()}")
@@ -123,8 +127,8 @@ class Volunteer:
 @pytest.mark.parametrize(
     ("program", "does_crash"),
     [
-        pytest.param({}, False, id="loop"),
-        pytest.param({"launcher": TORCHRUN}, True, id="torchrun", marks=pytest.mark.long),
+        pytest.param({"script": WITH_WORKER}, False, id="loop"),
+        pytest.param({"script": WITH_WORKER, "launcher": TORCHRUN}, True, id="torchrun", marks=pytest.mark.long),
         pytest.param({"script": TRAINER}, True, id="trainer", marks=pytest.mark.long),
         pytest.param({"script": LIGHTNING}, False, id="lightning", marks=pytest.mark.long),
     ],
