@@ -18,7 +18,7 @@ from atoll.protocol.base.errors import AtollError, DataError, ManifestError, Ver
 from atoll.protocol.base.shutdown import run_to_end
 
 from .folder import HostFolder
-from .upgrading import Attempt, Result
+from .upgrading import Attempt, Result, why_outdated
 
 TIMEOUT = 60.0
 NO_COMMIT = (
@@ -52,11 +52,13 @@ async def try_upgrade(steering: Steering, attempt: Attempt) -> Result:
 async def _probe(steering: Steering, attempt: Attempt) -> Result | None:
     """Return why there is nothing to sign now, if so. This downloads no state and reads no data."""
     phase = await steering.look()
-    if not phase.needs_upgrade:
+    if not why_outdated(phase):
         return Result("done")
     if phase.state != "running":
         return Result("refused", [f"it is {phase.state}; `atoll run resume` upgrades and continues it"])
     bases = await steering.check_unfinished()
+    if not phase.needs_upgrade and not _do_nodes_wait(steering, attempt):
+        return Result("waiting")
     if not attempt.knows_all_commits and not any(base.head.height for base in bases):
         return Result("waiting", [NO_COMMIT])
     if steering.state_warnings():
@@ -64,15 +66,26 @@ async def _probe(steering: Steering, attempt: Attempt) -> Result | None:
     return None
 
 
+def _do_nodes_wait(steering: Steering, attempt: Attempt) -> bool:
+    """Return whether the nodes lack the run's library too. If only the server does, a change would shut them out."""
+    servers = {attempt.observer, *steering.bootstrap()}
+    waiting = {record.peer for record in steering.records if record.state == "observing"} - servers
+    return len(waiting) >= steering.phase.manifest.round.quorum and not steering.can_train()
+
+
 async def _upgrade(steering: Steering, attempt: Attempt) -> Result:
-    with remembering():
-        proposal = await steering.upgrade([Path(path) for path in attempt.copy])
+    if steering.phase.needs_upgrade:
+        with remembering():
+            proposal = await steering.upgrade([Path(path) for path in attempt.copy])
+    else:
+        proposal = await steering.move_to_library()
     assert isinstance(proposal, Proposal)
-    assert proposal.upgrade is not None
+    samples = proposal.describe_samples()
+    assert samples is not None
     await steering.carry_out(proposal, 0.0, lambda line: None)
     lines = [
         f"Upgraded the run at outer step {proposal.outer_step}. It keeps its address, weights and credits.",
-        f"{proposal.upgrade.describe().capitalize()}.",
+        f"{samples[0].upper()}{samples[1:]}.",
     ]
     return Result("done", lines, proposal.warnings)
 

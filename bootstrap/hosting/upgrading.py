@@ -1,6 +1,10 @@
-"""Upgrades a hosted run of an earlier protocol, or tells the organiser how. :mod:`.upgrade_attempt` signs."""
+"""Upgrades a hosted run of an earlier protocol or another Python's library, or tells the organiser how.
+
+:mod:`.upgrade_attempt` signs.
+"""
 
 import asyncio
+import contextlib
 import shlex
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -9,12 +13,27 @@ from typing import Literal
 
 import msgspec
 
+from atoll.node.data.corpus import describe_other_library, has_other_library
+from atoll.node.models.data_config import DataConfig
+from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.retry import RetryDelay
 from atoll.protocol.rules.phases import Phase
 
 RETRY_AFTER = {"waiting": (10.0, 60.0), "failed": (300.0, 3600.0)}
 """The least and the most seconds until the next attempt, by the status of the last one."""
 OUTDATED = "This run has the rules of an earlier atoll"
+
+
+def why_outdated(phase: Phase) -> str:
+    """Return why a node on this machine could not train in a phase before an upgrade, or an empty string."""
+    if phase.needs_upgrade:
+        return OUTDATED
+    data = DataConfig.from_table(phase.manifest.data)
+    with contextlib.suppress(DataError):  # A server needs no library of its own.
+        if has_other_library(data):
+            cause = describe_other_library(data)
+            return cause[0].upper() + cause[1:]
+    return ""
 
 
 class Attempt(msgspec.Struct, frozen=True):
@@ -24,6 +43,8 @@ class Attempt(msgspec.Struct, frozen=True):
     """The paths of the server's ``--data``."""
     knows_all_commits: bool
     """Whether this folder has served the run from its start. Otherwise an empty archive proves nothing."""
+    observer: str = ""
+    """The id of the server's observer, which waits like a node."""
 
 
 class Result(msgspec.Struct, frozen=True):
@@ -48,6 +69,7 @@ class Upgrader:
         knows_all_commits: See :class:`Attempt`.
         say: Prints a line.
         warn: Prints a warning.
+        observer: See :class:`Attempt`.
     """
 
     key: Path | None
@@ -55,28 +77,34 @@ class Upgrader:
     knows_all_commits: bool
     say: Callable[[str], None]
     warn: Callable[[str], None]
+    observer: str = ""
 
     async def run(
         self, address: str, newest: Callable[[], Phase], attempt: Callable[[Attempt], Awaitable[Result]]
     ) -> None:
         """Try until the run is upgraded, or only the organiser can help. ``address`` is the one to show."""
         phase = newest()
-        if not phase.needs_upgrade:
+        if not (cause := why_outdated(phase)):
             return
         if phase.state != "running":
-            self.say(f"{OUTDATED}, and is {phase.state}. To upgrade and continue it, the organiser runs:")
+            self.say(f"{cause}. It is {phase.state}. To upgrade and continue it, the organiser runs:")
             self._show_command("resume", address)
             return
-        if self.key is None:
-            self.say(f"{OUTDATED}, so nobody trains. Unless it has finished, the organiser continues it with:")
+        if self.key is None and phase.needs_upgrade:
+            self.say(f"{cause}, so nobody trains. Unless it has finished, the organiser continues it with:")
             self._show_command("upgrade", address)
             return
+        if self.key is None:
+            self.say(f"{cause}. Unless it has finished, the organiser moves it to this Python by running with that:")
+            self._show_command("set", address, "--data", "stdlib")
+            return
 
-        self.say(f"{OUTDATED}. The server upgrades it as soon as it knows the newest state.")
+        when = "it knows the newest state" if phase.needs_upgrade else "its nodes wait for that"
+        self.say(f"{cause}. The server upgrades it as soon as {when}.")
         delays = {status: RetryDelay(*limits) for status, limits in RETRY_AFTER.items()}
         told: list[str] = []
-        while newest().needs_upgrade:
-            result = await attempt(Attempt(list(self.copy), self.knows_all_commits))
+        while why_outdated(newest()):
+            result = await attempt(Attempt(list(self.copy), self.knows_all_commits, self.observer))
             if result.status not in delays:
                 self._report(result)
                 return
@@ -94,5 +122,5 @@ class Upgrader:
         for warning in result.warnings:
             self.warn(warning)
 
-    def _show_command(self, name: str, address: str) -> None:
-        self.say(f"    {shlex.join(['atoll', 'run', name, address, '--key', str(self.key or 'owner.key')])}")
+    def _show_command(self, name: str, address: str, *options: str) -> None:
+        self.say(f"    {shlex.join(['atoll', 'run', name, address, *options, '--key', str(self.key or 'owner.key')])}")

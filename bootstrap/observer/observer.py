@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from atoll.node.data.cache import FOLDER as DATA_FOLDER
+from atoll.node.data.corpus import has_other_library
 from atoll.node.data.loader import epoch_tokens, open_samples
 from atoll.node.models.catalog import spec_of
 from atoll.node.runtime.auditing.duty import AuditDuty
@@ -73,6 +74,8 @@ class _Observer(Participant):
         self._rest.set_obstacle(None if error is None else obstacle_of(error, self._session, Lack.DATA))
 
     async def attempt(self) -> Situation | Obstacle:
+        if self._options.every and await run_in_thread(partial(has_other_library, self._session.data)):
+            return Situation.OTHER_PYTHON
         try:
             async with AsyncExitStack() as stack:
                 await self._load(stack)
@@ -160,7 +163,7 @@ class _Observer(Participant):
             losses.cancel()
 
     async def on_last_state(self, chain: Session, state: StageState) -> None:
-        """Offer the jobs the last model, without a loss, because only today's data can be read."""
+        """Offer the jobs the last model, without a loss, because the run's data cannot be read."""
         manifest = self._session.manifest
         self._last_states[chain.stage] = state
         due = [job for job in self._jobs if job.is_due(state.position.head.outer_step, is_last=True)]

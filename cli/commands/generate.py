@@ -192,6 +192,7 @@ def _local_data(found: Checkpoint, paths: list[str] | None, val_paths: list[str]
 def _held_out_answers(
     found: Checkpoint, data: DataConfig, count: int, length: int, device: str
 ) -> list[dict[str, str]]:
+    from atoll.node.data.corpus import describe_other_library, has_other_library, library_pins
     from atoll.node.data.tokens.tokenizer import load_tokenizer
     from atoll.node.models.catalog import spec_of
     from atoll.node.training.generate import SHORT_ANSWER, Answerer
@@ -201,6 +202,9 @@ def _held_out_answers(
         print_warning("an earlier atoll has held out other data, so these weights may have learned these questions")
         if data.source in ("files", "hub"):  # The pinned index is another reader's, so the files are indexed again.
             data = data.model_copy(update={"files": None, "positions": None})
+    if has_other_library(data):  # Files are held out by their names, so these are nearly the same ones.
+        print_warning(f"{describe_other_library(data)}, so these weights may have learned a few of these questions")
+        data = data.model_copy(update=library_pins())
     spec = spec_of(found.model)
     tokenizer = load_tokenizer(spec.tokenizer_folder())
     with reporting():

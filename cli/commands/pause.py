@@ -160,7 +160,6 @@ def _obstacle(folder: Path) -> tuple[str, str]:
     from atoll.protocol.base.event_log import EVENT_FILE
     from atoll.protocol.base.file_lock import is_locked
     from atoll.protocol.base.state_folder import LOCK_FILE
-    from atoll.protocol.rules.phases import UPGRADE_ADVICE
 
     if not is_locked(folder / LOCK_FILE):
         return "not running", ""
@@ -169,6 +168,7 @@ def _obstacle(folder: Path) -> tuple[str, str]:
         return str(rest["state"]), str(rest.get("detail") or rest.get("reason"))
     if last_event(folder / EVENT_FILE, ["phase", "looking"]).get("state") == "paused":
         return "paused", "the organiser has paused the run, and the node continues by itself when it is resumed"
-    if last_event(folder / EVENT_FILE, ["state", "phase", "looking"]).get("reason") == UPGRADE_ADVICE:
-        return "paused", UPGRADE_ADVICE
+    state = last_event(folder / EVENT_FILE, ["state", "phase", "looking"])
+    if state.get("state") == "paused" and state.get("reason"):  # It waits for an upgrade.
+        return "paused", str(state["reason"])
     return "resuming", ""

@@ -6,6 +6,7 @@ import unicodedata
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from blake3 import blake3
@@ -21,6 +22,8 @@ from .holdout import File, spare, split
 from .losses import TOO_SMALL
 from .pinned import read_pinned
 from .text import is_clutter
+
+MOVE_TO_LIBRARY = "atoll run set ADDRESS --data stdlib --key owner.key"
 
 
 @dataclass(frozen=True)
@@ -91,6 +94,36 @@ def list_hash(files: list[File]) -> str:
     return blake3(text.file_list({file.name: blake3(file.data).hexdigest() for file in files})).hexdigest()
 
 
+def library_pins() -> dict[str, Any]:
+    """Return the keys of ``[data]`` that pin this Python's standard library. Raises :class:`DataError`."""
+    files = stdlib.read()
+    return {"files": list_hash(files), "python": platform.python_version(), "count": len(files)}
+
+
+def has_other_library(config: DataConfig) -> bool:
+    """Return whether ``config`` pins a standard library, and this Python has another. Raises :class:`DataError`."""
+    return config.source == "stdlib" and config.files is not None and config.files != library_pins()["files"]
+
+
+def describe_other_library(config: DataConfig) -> str:
+    """Return whose library ``config`` pins, and whose this is."""
+    pinned = f"Python {config.python}" if config.python else "another Python"
+    here = platform.python_version()
+    found = "this is another build of it" if config.python == here else f"this is Python {here}"
+    return f"the run trains on the standard library of {pinned}, and {found}"
+
+
+def library_advice(config: DataConfig) -> str:
+    """Return why a node with another standard library cannot train, and what ends that."""
+    advice = (
+        f"{describe_other_library(config)}. It moves to this one when its organiser, with this Python, restarts "
+        f"`atoll host` or runs `{MOVE_TO_LIBRARY}`"
+    )
+    if config.python and config.python.split(".")[:2] == platform.python_version().split(".")[:2]:
+        advice += ". Until then, only the Python with which the organiser signed it can train"
+    return advice
+
+
 def read_files(config: DataConfig) -> list[File]:
     if config.source == "stdlib":
         return stdlib.read()
@@ -145,20 +178,11 @@ def split_files(files: list[File], config: DataConfig, context: int, *, is_bytes
 
 
 def _mismatch(config: DataConfig, found: str, count: int) -> str:
+    if config.source == "stdlib":
+        return f"the training data differs from the run's: {library_advice(config)}"
     here = f"{count} files with hash {found[:16]}…"
     pinned = f"hash {(config.files or '')[:16]}…"
     if config.count is not None:
         pinned = f"{config.count} files with {pinned}"
-    if config.source == "stdlib":
-        here += f" (Python {platform.python_version()}, {stdlib.folder()})"
-        pinned += f" (Python {config.python})" if config.python else ""
-        python = config.python or "the same version"
-        remedy = f"run this node with Python {python}, as built by the run's organiser"
-        if config.python and config.python.split(".")[:2] != platform.python_version().split(".")[:2]:
-            remedy = "atoll no longer runs on that Python, so the organiser has to give `atoll run set --data stdlib`"
-        elif config.python == platform.python_version():
-            remedy = "the versions agree, so this Python's library was changed or repackaged; use an unchanged build"
-    else:
-        here += f" in {config.path}"
-        remedy = "get the very files that the organiser pinned, with their names, which decide their order"
-    return f"the training data differs from the run's: pinned {pinned}, found {here}; {remedy}"
+    remedy = "get the very files that the organiser pinned, with their names, which decide their order"
+    return f"the training data differs from the run's: pinned {pinned}, found {here} in {config.path}; {remedy}"

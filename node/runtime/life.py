@@ -116,6 +116,9 @@ async def run_node_loop(session: Session, participant: Participant) -> None:
                 case Situation.OUTDATED:
                     # Nobody trains until the organiser upgrades the run. If it has finished, this returns FINISHED.
                     situation = await phases.until_changed(phases.await_upgrade(participant))
+                case Situation.OTHER_PYTHON:
+                    # The same wait, but others may still train, so the node's traffic cap has to hold.
+                    situation = await phases.until_changed(phases.await_library(participant))
                 case Situation.READY:
                     # This is where the node trains, in `training_node.py`. One attempt can last for the whole run.
                     situation = await phases.until_changed(participant.attempt())

@@ -2,6 +2,7 @@
 
 import contextlib
 from abc import ABC, abstractmethod
+from collections.abc import Awaitable
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
@@ -26,6 +27,8 @@ class Situation(Enum):
     """The organiser has paused or stopped the run."""
     OUTDATED = auto()
     """The run has the rules of an earlier protocol, and waits for its organiser's upgrade."""
+    OTHER_PYTHON = auto()
+    """The run pins the standard library of another Python, until its organiser moves it to this one."""
     FINISHED = auto()
     """The run is over, or this process was asked to end."""
 
@@ -53,7 +56,11 @@ class Participant(ABC):
         """Free the device when the run is paused, stopped or outdated, and do the last work after a stop."""
 
     async def on_last_state(self, chain: Session, state: StageState) -> None:  # noqa: B027 - an export has no use for it
-        """Use the weights of a run that has finished under an earlier protocol, and so gets no :meth:`attempt`."""
+        """Use the weights of a run that has finished under an earlier protocol or on another Python's library."""
+
+    async def unless_resting(self, waiting: Awaitable[Situation]) -> Situation:
+        """Return the result of ``waiting``, or cancel it and return ``NEW_PHASE`` if the node has to pause."""
+        return await waiting
 
     async def release_device(self) -> None:  # noqa: B027 - only a node holds a trainer
         """End the trainer, and keep its optimizer's state for the next one."""

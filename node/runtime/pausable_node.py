@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import gc
 from abc import abstractmethod
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
 
 from atoll.protocol.base.shutdown import on_signals
 from atoll.protocol.engine.peer import Peer
@@ -14,7 +14,7 @@ from .options import Finish, NodeOptions
 from .own_pc.sleep_lock import SleepLock
 from .owner_limits import OwnerLimits
 from .participant import Participant, Situation
-from .rest import Keeper, Rest
+from .rest import Keeper, Rest, RestRequested
 from .session import Session
 
 
@@ -56,6 +56,13 @@ class PausableNode(Participant):
         if not self.rest.reasons:  # The reason has gone while the node was leaving.
             return Situation.READY
         return await self._wait()
+
+    async def unless_resting(self, waiting: Awaitable[Situation]) -> Situation:
+        try:
+            async with self.rest.cancel_on_rest():
+                return await waiting
+        except RestRequested:
+            return Situation.NEW_PHASE
 
     def report_obstacle(self, obstacle: Obstacle) -> None:
         self.rest.set_obstacle(obstacle)

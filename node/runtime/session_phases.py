@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from atoll.node.data import text
+from atoll.node.data.corpus import library_advice
 from atoll.node.models.config import InnerConfig, read_model_table
 from atoll.protocol.base.errors import DataError, Lack
 from atoll.protocol.base.host_limits import available_memory
@@ -21,7 +22,7 @@ from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.engine.peer import LINGER
 from atoll.protocol.phases.follower import WaitOptions
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.phases import check_not_banned
+from atoll.protocol.rules.phases import UPGRADE_ADVICE, check_not_banned
 from atoll.protocol.rules.position import Position
 from atoll.protocol.storage.store import Store
 from atoll.protocol.wire.messages import Head
@@ -102,7 +103,12 @@ class SessionPhases:
         await session.phase_context.follower.idle(participant.on_idle)
         return Situation.FINISHED
 
-    async def await_upgrade(self, participant: Participant) -> Situation:
+    async def await_library(self, participant: Participant) -> Situation:
+        """Do :meth:`await_upgrade` until the organiser moves the run to this Python's library, or the node rests."""
+        await self.leave()  # The follower opens the store itself.
+        return await participant.unless_resting(self.await_upgrade(participant, library_advice(self._session.data)))
+
+    async def await_upgrade(self, participant: Participant, reason: str = UPGRADE_ADVICE) -> Situation:
         """Wait as in a pause, and serve the folder's store, until the run is upgraded or turns out to have finished."""
         session = self._session
 
@@ -121,7 +127,7 @@ class SessionPhases:
 
         await participant.on_idle(session.phase)
         linger = math.inf if participant.stays_after_end else LINGER
-        options = WaitOptions(on_open=on_open, on_finished=on_finished, linger=linger)
+        options = WaitOptions(on_open=on_open, on_finished=on_finished, linger=linger, reason=reason)
         await session.phase_context.follower.await_upgrade(options)
         return Situation.FINISHED
 

@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
+from atoll.node.data.corpus import has_other_library
 from atoll.node.islands.encoding.device_encoder import coding_of
 from atoll.node.islands.process_island import TrainerProcess
 from atoll.node.islands.ranks.world import World
@@ -123,6 +124,8 @@ class TrainingNode(PausableNode):
 
     async def _train(self, stage: int, options: NodeOptions) -> Situation:
         """Train one stage until its peer stops. A whole model is stage 0. Raises :class:`Obstacle`."""
+        if stage == 0 and await run_in_thread(partial(has_other_library, self._session.data)):
+            return Situation.OTHER_PYTHON
         async with self._staying_awake(), contextlib.AsyncExitStack() as stack:
             try:
                 async with self._starting(stage):

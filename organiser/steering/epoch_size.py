@@ -5,6 +5,7 @@ import math
 from functools import partial
 from pathlib import Path
 
+from atoll.node.data.corpus import library_pins
 from atoll.node.data.index import Index
 from atoll.node.data.mixture import Mixture
 from atoll.node.data.pinned import read_pinned
@@ -17,6 +18,7 @@ from atoll.organiser.drafts.manifest_draft import reads_bytes
 from atoll.organiser.drafts.summaries import Notes
 from atoll.protocol.base.errors import AtollError, UsageError
 from atoll.protocol.base.shutdown import run_in_thread
+from atoll.protocol.rules.library import is_other_python
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.sync.file_list import MAX_LIST
@@ -31,6 +33,8 @@ async def epoch_tokens(settings: Manifest, transport: Transport, servers: list[P
     if not is_module(settings.model) and data.source != "private":
         context = read_model_table(settings.model).context
         with contextlib.suppress(AtollError):
+            if data.source == "stdlib":  # Any Python's library has about the same size.
+                settings = settings.replace(data=await run_in_thread(library_pins))
             if not data.is_sharded:
                 if (epoch := await run_in_thread(partial(epoch_of, settings))) is not None:
                     return epoch.tokens
@@ -86,7 +90,8 @@ def _tokens_on_data(phase: Phase, settings: Manifest, base: Base) -> int:
     """Return the tokens that the run has trained since it got the data of ``settings``."""
     since = base.tokens
     for earlier in reversed(phase.line):
-        if earlier.manifest.data.get("files") != settings.data.get("files"):
+        data = earlier.manifest.data
+        if data.get("files") != settings.data.get("files") and not is_other_python(data, settings.data):
             break
         since = min(since, earlier.bases[0].tokens if earlier.bases else 0)
     return base.tokens - since

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import contextvars
 import math
+import platform
 import re
 import sys
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence, Set
@@ -13,6 +14,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from atoll.node.data.corpus import has_other_library, library_pins
 from atoll.node.lookup.audit_state import fetch_book
 from atoll.node.lookup.run_client import RunClient
 from atoll.node.lookup.snapshot import OVERDUE, TRAINERS
@@ -41,6 +43,7 @@ from atoll.protocol.phases.gossip import fetch_phases
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.phases.pause_finder import PauseFinder
 from atoll.protocol.phases.unconfirmed import interrupted_by, unconfirmed_pause
+from atoll.protocol.rules.library import is_other_python
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase, PhaseState
 from atoll.protocol.status.phase_rows import settings_of
@@ -271,6 +274,8 @@ class Steering:
         if not phase.needs_upgrade:
             if to is not None:
                 raise UsageError(f"the run is up to date already; to rewind it, use `atoll run rewind --to {to}`")
+            if await self._is_left_by_python(phase.manifest):
+                return await self.move_to_library()
             return Verdict(phase, [f"{phase.first.name} is up to date already"], {})
         status, change = phase.state, Change()
         # Reading the data can take hours, so the errors about the state come first.
@@ -289,9 +294,33 @@ class Steering:
         settings = await self._upgraded(change)
         if values := change.values(settings):
             settings = revise(settings, values)
+        if await self._is_left_by_python(settings):
+            settings = await _with_this_library(settings)
         proposal = await self._propose("set" if to is None else "rewind", status, change, to, settings)
         proposal.fields["action"] = "upgrade"
         return proposal
+
+    async def move_to_library(self) -> Proposal:
+        """Propose to go on with the standard library of this Python, and to change nothing else."""
+        phase = await self.look()
+        return await self._propose("set", phase.state, Change(), settings=await _with_this_library(phase.manifest))
+
+    def can_train(self) -> bool:
+        """Return whether a quorum of the nodes that :meth:`look` has found trains on the run's data."""
+        if self.phase.state != "running" or self.phase.needs_upgrade:
+            return False
+        readers = [record for record in self._records[0] if record.state != "finished"]  # Only stage 0 reads the data.
+        return len(self._nodes([readers])) >= self.phase.manifest.round.quorum
+
+    async def _is_left_by_python(self, settings: Manifest) -> bool:
+        """Return whether the run should move to this Python's library unasked, because that has replaced its own.
+
+        The organiser's laptop may well have another Python than the nodes, which a run that trains must not lose.
+        """
+        data = DataConfig.from_table(settings.data)
+        if data.python is None or _release(data.python) >= _release(platform.python_version()) or self.can_train():
+            return False
+        return await run_in_thread(partial(has_other_library, data))
 
     async def check_unfinished(self) -> list[Base]:
         """Raise :class:`NothingLeft` if an outdated run has finished, or return its states, perhaps without digests."""
@@ -479,6 +508,10 @@ class Steering:
         current = await self.current(change)
         values = change.values(current)
         settings = settings or await self.revised(change)
+        if kind in ("extend", "resume") and await self._is_left_by_python(settings):
+            settings = await _with_this_library(settings)
+        if is_other_python(current.data, settings.data):
+            values.pop("data.path", None)  # New data would get its own budget.
         bases, reached = await self.bases(to)
         tuned, notes = await self._fine_tuned(current, settings, values, length, bases[0].head.outer_step)
         if tuned is not None:
@@ -491,6 +524,7 @@ class Steering:
             settings, recipe_notes = await self._with_recipe(settings, bases[0].head.outer_step, values.keys())
             notes.add(recipe_notes)
         is_new_data = settings.data.get("files") != current.data.get("files")
+        is_new_data = is_new_data and not is_other_python(current.data, settings.data)
         if is_new_data and settings.tuning.server and "tuning.max_tokens" not in values:
             settings = await self._with_epochs_of_new_data(settings, bases[0])
         proposal = Proposal(phase, kind, status, bases, reached, settings, values.keys(), change.peers or None)
@@ -524,7 +558,7 @@ class Steering:
         nodes = len(admitted) // settings.stages.count
         if nodes < settings.round.quorum and proposal.changes().keys() & QUORUM_KEYS:
             proposal.warnings.append(f"a round needs {settings.round.quorum} nodes, and {nodes} are present")
-        if proposal.has_new_data:
+        if proposal.has_new_data and not proposal.is_other_python:
             peers = self.bootstrap(change.peers)
             proposal.warnings += await check_sharing(self._transport, self._owner, settings, peers)
             if is_new_data and not DataConfig.from_table(settings.data).val_path:
@@ -697,7 +731,7 @@ class Steering:
         if phase is not proposal.phase:
             raise UsageError("the run has been changed meanwhile, so nothing was signed; try again")
         now = self._transport.wall()
-        nodes_in = self._waiting_peers if phase.needs_upgrade else self._nodes
+        nodes_in = self._waiting_peers if phase.needs_upgrade or proposal.is_other_python else self._nodes
         nodes = nodes_in([r for r in records if now - r.issued <= OVERDUE] for records in await self._present(phase))
         if not isinstance(proposal, Withdrawal):
             await self._renew_bases(proposal, say)
@@ -805,6 +839,15 @@ class Steering:
     def _waiting_peers(self, chains: _Chains) -> frozenset[str]:
         """Return all peers but the servers. A node that waits for an upgrade only serves, like an observer."""
         return frozenset(record.peer for records in chains for record in records).difference(self.bootstrap())
+
+
+async def _with_this_library(settings: Manifest) -> Manifest:
+    return settings.replace(data=await run_in_thread(library_pins))
+
+
+def _release(version: str) -> list[int]:
+    """Return the numbers by which a version of Python sorts, such as ``[3, 15, 0]`` for ``3.15.0rc1``."""
+    return [int(number) for number in re.findall(r"[0-9]{1,9}", version)[:3]]
 
 
 def _tell_download(size: int) -> None:

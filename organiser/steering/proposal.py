@@ -22,6 +22,7 @@ from atoll.protocol.phases.attested import start_of
 from atoll.protocol.phases.unconfirmed import UNCONFIRMED
 from atoll.protocol.rules.allotments import epoch_units
 from atoll.protocol.rules.counting.padding import fill_of
+from atoll.protocol.rules.library import is_other_python
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase, PhaseState
 from atoll.protocol.rules.retired_choices import retired_choices
@@ -105,6 +106,23 @@ class Proposal:
         return self.phase.manifest if self.upgrade is None else self.upgrade.settings
 
     @property
+    def is_other_python(self) -> bool:
+        """Whether the run moves to the standard library of another Python."""
+        return self.settings is not None and is_other_python(self._current.data, self.settings.data)
+
+    def describe_samples(self) -> str | None:
+        """Return what an upgrade or another Python means for the samples, or None if nothing needs saying."""
+        if self.is_other_python:
+            assert self.settings is not None
+            return (
+                f"the run moves to the standard library of Python {_data(self.settings).python}, which its nodes then "
+                "need; validation losses before and after differ a little"
+            )
+        if self.upgrade is not None and (not self._moves_data or (self._restarts_samples and self._keeps_source)):
+            return self.upgrade.describe()
+        return None
+
+    @property
     def _restarts_samples(self) -> bool:
         """Whether an upgrade makes the bases' positions in the data meaningless."""
         return self.upgrade is not None and not self.upgrade.has_same_samples
@@ -113,6 +131,8 @@ class Proposal:
     def _moves_data(self) -> bool:
         """Whether the next phase reads other data. In a mixture, any change of ``[data]`` counts."""
         if self.settings is None:
+            return False
+        if self.is_other_python:
             return False
         if _data(self.settings).weights is not None:
             return self.settings.data != self._current.data
@@ -296,8 +316,8 @@ class Proposal:
             rise = ", rising to {highest:.3g}" if rates["highest"] > rates["after"] else ""
             course = "{before:.3g} -> {after:.3g} now" + rise + ", and {end:.3g} at the end"
             lines.append(f"  scheduled rate: {course.format(**rates)}")
-        if self.upgrade is not None and (not self._moves_data or (self._restarts_samples and self._keeps_source)):
-            lines.append(self.upgrade.describe())
+        if (samples := self.describe_samples()) is not None:
+            lines.append(samples)
         if self.settings is not None and self.status != "running":
             lines.append(self.describe_halt())
         return lines + self.notes
@@ -314,7 +334,7 @@ class Proposal:
             "warnings": self.warnings,
         }
         if self.upgrade is not None:
-            fields["same_samples"] = not (self._restarts_samples or self._moves_data)
+            fields["same_samples"] = not (self._restarts_samples or self._moves_data or self.is_other_python)
         return fields | self.fields
 
 

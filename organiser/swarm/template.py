@@ -4,6 +4,7 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
+from atoll.node.data.corpus import describe_other_library, has_other_library, library_pins
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, ModelConfig, read_model_table
 from atoll.node.models.data_config import DataConfig
@@ -51,6 +52,9 @@ def template(options: SwarmOptions) -> Manifest:
             raise UsageError("--manifest already sets the text column; leave out --text-field")
         with collecting() as surveys:
             manifest = read_template(options.manifest, options.data)
+        if has_other_library(data := DataConfig.from_table(manifest.data)):
+            print(f"{options.manifest}: {describe_other_library(data)}, whose library the swarm reads", file=sys.stderr)
+            manifest = manifest.replace(data=library_pins())
         _warn_of_data(manifest, surveys, files_beside(options.manifest))
         if manifest.round.quorum > (lanes := lanes_of(options.nodes, manifest.stages.count)):
             of = f"the {lanes} lanes of " if manifest.stage_manifests else ""

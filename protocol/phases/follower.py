@@ -77,6 +77,8 @@ class WaitOptions:
     """Awaited with each of those chains that has taken its last outer step, and its last state."""
     linger: float = math.inf
     """The most seconds for which the peer serves a run that has finished."""
+    reason: str = UPGRADE_ADVICE
+    """What the peer tells its user that it waits for."""
 
 
 class PhaseFollower:
@@ -130,6 +132,8 @@ class PhaseFollower:
         self._is_reachable = is_reachable
         self._wake = Wakeup()
         self._is_stopping = False
+        self._is_waiting = False
+        """Whether this peer is in :meth:`await_upgrade`."""
         self._task: asyncio.Future[Any] | None = None
         self._tidying: asyncio.Task[None] | None = None
         gossip.others = self._known
@@ -149,7 +153,9 @@ class PhaseFollower:
 
     @property
     def awaits_upgrade(self) -> bool:
-        """Whether this peer's phase would be running if it had today's protocol. An archive follows it all the same."""
+        """Whether this peer only serves a running phase, as all but archives do in one of an earlier protocol."""
+        if self._is_waiting:
+            return True
         return self.phase.state == "running" and self.phase.needs_upgrade and not self._is_archive
 
     @property
@@ -356,7 +362,7 @@ class PhaseFollower:
                 is_stored = await transport.dht.publish(key, sign_record(record, self._signer), EXPIRES_IN)
             await asyncio.sleep(PUBLISH_EVERY if is_stored else 1.0)
 
-    # --- a phase of an earlier protocol
+    # --- a phase of an earlier protocol, or on the standard library of another Python
 
     async def await_upgrade(self, options: WaitOptions) -> None:
         """Replay this folder's stores and serve them, without training. Return only if the run has finished.
@@ -364,13 +370,15 @@ class PhaseFollower:
         The owner's upgrade names the run's last weights, which a run without an archive has only in its nodes' stores.
         """
         async with contextlib.AsyncExitStack() as stack:
+            self._is_waiting = True
+            stack.callback(setattr, self, "_is_waiting", False)
             network = StageNetwork(await stack.enter_async_context(self.phase_transport()))
             stores = self._open_served_stores(stack)
             for chain, store in stores:
                 await options.on_open(chain, store)
             if not all(self._log.has_ended(chain) or _is_last(chain, store.seen) for chain, store in stores):
-                self._events("warning", message=UPGRADE_ADVICE)
-                self._events("state", state="paused", phase=self.phase.number, reason=UPGRADE_ADVICE)
+                self._events("warning", message=options.reason)
+                self._events("state", state="paused", phase=self.phase.number, reason=options.reason)
             tasks = [asyncio.ensure_future(self._serve_chain(network, *each, options)) for each in stores]
             try:
                 await asyncio.gather(*tasks)

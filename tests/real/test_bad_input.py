@@ -316,8 +316,12 @@ def test_standard_library_that_differs(world: World) -> None:
     raw = world.manifest.model_dump() | {"data": pinned, "signature": ""}
     manifest = Manifest.from_dict(raw).sign(OWNER)
     address, state = world.with_manifest("stdlib", manifest)
-    words = ["differs from the run's", "abab", "Python 3.11.99", "atoll run set --data stdlib"]
-    world.refused(DATA, words, *world.node(address, state=state, data=None))
+    node = Process(world.here, "stdlib-node", world.node(address, state=state, data=None), state)
+    reason = node.wait_for("state", state="paused")["reason"]
+    assert "Python 3.11.99" in reason
+    assert "atoll run set ADDRESS --data stdlib" in reason
+    node.signal(signal.SIGTERM)
+    assert node.ended(LEAVE) == 0, node.story()
 
 
 @pytest.mark.long

@@ -24,7 +24,7 @@ from ..services import service
 from ..services.service_files import Service
 from ..time_zone import with_zone
 from ..tuning.tuner import Dates
-from ..upgrading import Upgrader
+from ..upgrading import Upgrader, why_outdated
 from .context import Host
 from .observer_setup import observer_options
 from .steps import ReadyHost
@@ -73,7 +73,7 @@ def server_for(ready: ReadyHost) -> Server:
         stated=stated,
         limits=_limits(host),
         traffic_words=host.options.traffic_words,
-        upgrader=_upgrader(host, summary.key) if host.folder.newest_phase().needs_upgrade else None,
+        upgrader=_upgrader(host, summary.key) if why_outdated(host.folder.newest_phase()) else None,
     )
 
 
@@ -84,6 +84,7 @@ def _upgrader(host: Host, key: Path | None) -> Upgrader:
         knows_all_commits=host.settings.planned is not None,
         say=host.command_line.say,
         warn=print_warning,
+        observer=host.folder.observer_id(),
     )
 
 

@@ -87,8 +87,9 @@ class StageNode(TrainingNode):
                 while stage is not None and ending().signal is None:
                     try:
                         options = await self._begin_stage(stage, is_restart=is_restart)
-                        if await self._train(stage, options) is Situation.RESTING:
-                            return Situation.RESTING
+                        situation = await self._train(stage, options)
+                        if situation is not Situation.FINISHED:
+                            return situation
                     except TrainerLost:  # The same stage starts again, from the last commit.
                         is_restart = True
                     else:

@@ -20,8 +20,9 @@ from ..swarm import manifest
 from ..tickets import OWNER
 
 
-def steered(*, rounds=1000, hosts=dict.fromkeys(NAMES), access=None, **conditions):  # noqa: B008
-    run = SteeredRun(steerable(manifest(budget={"rounds": rounds}), **access or {}), **conditions)
+def steered(*, rounds=1000, hosts=dict.fromkeys(NAMES), access=None, data=None, **conditions):  # noqa: B008
+    first = manifest(budget={"rounds": rounds}).replace(data=data or {})
+    run = SteeredRun(steerable(first, **access or {}), **conditions)
     for name, peer_id in hosts.items():
         run.add(name, **{"peer_id": peer_id} if peer_id else {})
     return run
@@ -61,6 +62,22 @@ def test_a_rewind_or_new_data_drops_the_uncommitted_work(kind, changes):
 
     play(run, main)
     assert named(run, "restored") == []
+
+
+@pytest.mark.slow_after(1)
+@pytest.mark.parametrize("is_audited", [False, True])
+def test_the_library_of_another_python_keeps_the_uncommitted_work_unless_it_would_be_audited(is_audited):
+    run = steered(data={"files": "0" * 64, "python": "3.11.7"}, keep_every=60.0)
+    audit = {"audit": {"auditor": OWNER.peer_id}, "round": {"robust": True, "allowance": 1}} if is_audited else {}
+
+    async def main():
+        await asyncio.sleep(1.0)
+        phase = await run.change("set", data={"files": "1" * 64, "python": "3.11.8"}, **audit)
+        assert await run.until(lambda: len(run.running(phase)) == 3, run.manifest.round.silence)
+        await asyncio.sleep(0.1)
+
+    play(run, main)
+    assert len(named(run, "restored")) == (0 if is_audited else 3)
 
 
 def test_a_pause_commits_nothing_and_a_stop_ends_all_peers_but_the_archive():

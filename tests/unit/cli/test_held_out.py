@@ -6,6 +6,7 @@ import shutil
 import pytest
 
 from atoll.__main__ import run
+from atoll.node.data import stdlib
 from atoll.node.data.loader import open_samples
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
@@ -84,3 +85,12 @@ def test_plain_text_is_continued_and_moved_data_is_asked_for(tmp_path, monkeypat
     put(tmp_path, {"moved/a.txt": sentences(400, seed=1)})
     assert run(["generate", "weights", "--held-out", "2", "--data", "moved"]) == 5
     assert run(["generate", "weights", "--held-out", "2", "--prompt", "x"]) == 2
+
+
+def test_weights_from_another_python_are_asked_about_this_library(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    trained_run(tmp_path)
+    files = stdlib.read()
+    monkeypatch.setattr(stdlib, "read", lambda: files[1:])
+    assert run(["generate", "weights", "--length", "6", "--held-out", "1"]) == 0
+    assert "may have learned a few of these questions" in capsys.readouterr().err

@@ -32,6 +32,17 @@ def test_a_halted_run_is_left_to_its_owner(state):
     assert printed(Path("my key"), state)[-1] == "    atoll run resume ADDRESS --key 'my key'"
 
 
+def test_a_server_with_another_python_moves_the_run_or_names_the_command():
+    data = {"source": "stdlib", "files": "0" * 64, "python": "3.11.7"}
+    phase = SimpleNamespace(needs_upgrade=False, state="running", manifest=SimpleNamespace(data=data))
+    attempt = AsyncMock(return_value=Result("done", ["Moved."]))
+    for key, last in ((None, "    atoll run set ADDRESS --data stdlib --key owner.key"), (Path("key"), "Moved.")):
+        lines = []
+        asyncio.run(Upgrader(key, [], True, lines.append, lines.append).run("ADDRESS", lambda: phase, attempt))
+        assert "standard library of Python 3.11.7" in lines[0]
+        assert lines[-1] == last
+
+
 def test_each_cause_is_told_once_and_a_refusal_ends_the_attempts(monkeypatch):
     monkeypatch.setattr(upgrading.asyncio, "sleep", sleep := AsyncMock())
     results = [

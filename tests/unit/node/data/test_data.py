@@ -53,15 +53,14 @@ def test_a_twentieth_is_held_out_at_most(count: int) -> None:
 
 @pytest.mark.slow
 def test_a_mismatch_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
-    patch = f"3.{sys.version_info.minor}.99"
-    for python, remedy in ((patch, f"run this node with Python {patch}"), ("3.11.1", "atoll run set --data stdlib")):
+    for python in (f"3.{sys.version_info.minor}.99", "3.11.1"):
         pinned = pin(DataConfig()).model_copy(update={"python": python, "count": 7, "files": "0" * 64})
-        with pytest.raises(DataError, match=f"pinned 7 files .*Python {python}.*found .*{remedy}"):
+        with pytest.raises(DataError, match=f"of Python {python}, and this is .*atoll run set ADDRESS --data stdlib"):
             load(pinned, 64)
     same = pin(DataConfig())
     files = stdlib.read()
     monkeypatch.setattr(stdlib, "read", lambda: files[1:])
-    with pytest.raises(DataError, match="changed or repackaged"):
+    with pytest.raises(DataError, match="another build"):
         load(same, 64)
 
 

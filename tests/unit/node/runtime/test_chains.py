@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import math
 import shutil
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -11,10 +12,12 @@ import numpy as np
 import pytest
 
 from atoll.bootstrap.observer import observer
+from atoll.node.data.corpus import library_advice
 from atoll.node.islands.trainer.base_supervisor import TrainerLost
 from atoll.node.models import export as checkpoints
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, read_model_table
+from atoll.node.models.data_config import DataConfig
 from atoll.node.runtime import life, pausable_node, peer_runner, session_phases, training_node
 from atoll.node.runtime.options import NodeOptions
 from atoll.node.runtime.remote_weights import download_model
@@ -456,12 +459,20 @@ def test_a_node_exports_the_result_of_an_outdated_run_that_has_finished_and_exit
     assert [event["state"] for event in run.events if event["event"] == "state"][-1] == "finished"
 
 
-def test_a_node_of_an_outdated_run_serves_the_chain_that_its_folder_has_and_counts_as_paused(run):
-    outdate(run)
-    last = run.manifest.chains[-1]
+@pytest.mark.parametrize("cause", ["protocol", "python"])
+def test_a_node_of_an_outdated_run_serves_the_chain_that_its_folder_has_and_counts_as_paused(run, cause):
+    library = DataConfig(files="0" * 64, python="3.11.7")
+    if cause == "protocol":
+        outdate(run)
+    last = run.manifest.chains[-1 if cause == "protocol" else 0]  # Only the first stage reads the data.
 
     async def work(session):
-        living = asyncio.create_task(life.run_node_loop(session, node_of(run, session)))
+        node = node_of(run, session)
+        if cause == "python":
+            del node.attempt
+            session.data = library
+            node._options = replace(node._options, stage=0)
+        living = asyncio.create_task(life.run_node_loop(session, node))
         await asyncio.sleep(60)
         assert not living.done()
         offers = await run.network.host("owner").run(
@@ -482,8 +493,10 @@ def test_a_node_of_an_outdated_run_serves_the_chain_that_its_folder_has_and_coun
         return await run.follow("node", work)
 
     base = run.network.run(main(), limit=600)
-    step = max(run.states[-1])
-    assert (base.head.outer_step, base.digest) == (step, run.states[-1][step][1])
-    assert [event["message"] for event in run.events if event["event"] == "warning"] == [UPGRADE_ADVICE]
-    assert {event["state"] for event in run.events if event["event"] in ("state", "progress")} == {"paused"}
+    step = max(run.states[last.index])
+    assert (base.head.outer_step, base.digest) == (step, run.states[last.index][step][1])
+    advice = UPGRADE_ADVICE if cause == "protocol" else library_advice(library)
+    assert [event["message"] for event in run.events if event["event"] == "warning"] == [advice]
+    states = {event["state"] for event in run.events if event["event"] in ("state", "progress")}
+    assert states - ({"starting"} if cause == "python" else set()) == {"paused"}
     assert {event["outer_step"] for event in run.events if event["event"] == "progress"} == {step}
