@@ -3,9 +3,6 @@
 import os
 
 VARIABLES = {
-    # torch sends some products on a GPU to Triton even if nothing is compiled, such as the outer products of
-    # Mamba. Triton then fails on a machine without a C compiler and Python's headers (pytorch/pytorch#196977).
-    "TORCH_DISABLE_NATIVE_JIT": "1",
     # Several Radeons, such as the RX 7800 XT, otherwise store all attention scores, which no plan allows for.
     "TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL": "1",
 }

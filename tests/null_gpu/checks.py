@@ -170,10 +170,7 @@ def test_a_model_that_overflows_in_float16_keeps_its_base_in_16_bits(is_known, t
 
 
 MAMBA_STEP = """
-import sys, tempfile
-from atoll import torch_kernels
-if sys.argv[1] == "atoll":
-    torch_kernels.use_built_in()
+import tempfile
 from pathlib import Path
 from tests.null_gpu import steps
 from tests.cuda.steps import sized_model
@@ -187,14 +184,11 @@ for family in ("mamba", "falcon_mamba", "jamba"):
 """
 
 
-@pytest.mark.parametrize("kernels", ["atoll", "torch"])
-def test_mamba_needs_a_c_compiler_only_with_the_default_kernels_of_torch(kernels, tmp_path, monkeypatch):
-    monkeypatch.delenv("TORCH_DISABLE_NATIVE_JIT", raising=False)
+def test_mamba_needs_no_c_compiler(tmp_path, monkeypatch):
     monkeypatch.setenv("TRITON_CACHE_DIR", str(tmp_path / "triton"))
     monkeypatch.setenv("CC", str(tmp_path / "no-compiler"))
-    done = subprocess.run([sys.executable, "-c", MAMBA_STEP, kernels], capture_output=True, text=True, check=False)
-    assert (done.returncode == 0) == (kernels == "atoll"), done.stderr
-    assert ("no-compiler" in done.stderr) == (kernels == "torch"), done.stderr
+    done = subprocess.run([sys.executable, "-c", MAMBA_STEP], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.parametrize("index", [0, 1])

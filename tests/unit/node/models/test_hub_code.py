@@ -14,7 +14,7 @@ from tests.support.source_tree import PACKAGES, sources
 
 pytestmark = pytest.mark.cold
 
-OF_TORCH = ["TORCH_DISABLE_NATIVE_JIT", "TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL"]
+OF_TORCH = ["TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL"]
 REPORT = f"""
 import atexit, importlib.util, os
 atexit.register(lambda: print(*map(os.environ.get, {OF_TORCH})))
@@ -47,7 +47,7 @@ def test_only_the_processes_of_atoll_lose_the_kernels(words, expected, tmp_path)
     done = subprocess.run(words, env=environment, capture_output=True, text=True, check=True)
     *_, of_the_hub, of_torch = done.stdout.splitlines()
     assert of_the_hub == expected
-    assert of_torch == ("1 1" if expected == "False NO" else "None None")
+    assert of_torch == ("1" if expected == "False NO" else "None")
 
 
 @pytest.mark.parametrize("theirs", [None, "YES"])
