@@ -11,6 +11,8 @@ from concurrent.futures import ProcessPoolExecutor
 
 import pytest
 
+from atoll import hub_code
+
 from . import install, why_unavailable
 
 
@@ -33,6 +35,7 @@ def pytest_pyfunc_call(pyfuncitem):
 
 def _start(cache):
     os.environ.update(ATOLL_CACHE=cache, XDG_STATE_HOME=cache, OMP_NUM_THREADS="1")
+    hub_code.forbid()  # As in a node. On import, that package warns of a deprecation.
     install()
 
 
