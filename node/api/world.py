@@ -3,6 +3,7 @@
 import contextlib
 from collections.abc import Callable
 from datetime import timedelta
+from typing import Any
 
 import msgspec
 import torch
@@ -26,7 +27,7 @@ class World:
     def __init__(self, is_distributed: bool) -> None:
         is_distributed = is_distributed and dist.is_available() and dist.is_initialized()
         self.rank, self.size = (dist.get_rank(), dist.get_world_size()) if is_distributed else (0, 1)
-        self._group = dist.new_group(backend="gloo", timeout=TIMEOUT) if self.size > 1 else None
+        self._group: Any = dist.new_group(backend="gloo", timeout=TIMEOUT) if self.size > 1 else None
 
     @property
     def is_leader(self) -> bool:

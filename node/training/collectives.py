@@ -39,7 +39,7 @@ class Ranks:
             timeout=FOREVER,
             device_id=device if is_gpu else None,
         )
-        self._host = dist.new_group(backend="gloo", timeout=FOREVER) if is_gpu else None
+        self._host: Any = dist.new_group(backend="gloo", timeout=FOREVER) if is_gpu else None
         self.mesh = init_device_mesh(device.type, (size,))
 
     @property

@@ -44,7 +44,7 @@ from .scaling import SPARSE_OUTER, inner_defaults, seats
 from .stage_drafts import complete_stages, cut_model
 from .tables import as_values
 
-DERIVED = (
+DERIVED: tuple[tuple[str, str], ...] = (
     ("round", "weight_cap"),
     ("round", "first_lease"),
     ("round", "max_lease"),
@@ -62,7 +62,7 @@ DERIVED = (
 ROUNDS = (("round", "weight_cap"), ("round", "first_lease"), ("round", "max_lease"))
 """The derived fields that depend on the length of a round. An author may override them."""
 _OF_THE_DATA = ("files", "python", "count", "revision", "epoch_units", "positions", "system_prompt", "too_small")
-PINNED = tuple(("data", key) for key in _OF_THE_DATA)
+PINNED: tuple[tuple[str, str], ...] = tuple(("data", key) for key in _OF_THE_DATA)
 """The fields that are computed from the training data."""
 CHOSEN = (
     ("round", "grace"),

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 from atoll.bootstrap.observer import observer
+from atoll.node.models.data_config import DataConfig
 from atoll.node.reporting.divergence import DivergenceDetector
 from atoll.node.runtime import model_follower, obstacles
 from atoll.node.runtime.model_follower import ModelFollower
@@ -116,7 +117,7 @@ def test_an_observer_waits_for_a_setting_the_model_and_the_data_in_turn(monkeypa
     admission = SimpleNamespace(check=lambda: None)
     session: Any = SimpleNamespace(
         manifest=SimpleNamespace(data={}, phase=1, chains=[None]),
-        data=None,
+        data=DataConfig(),
         phases=SimpleNamespace(has_ended=lambda chain: False),
         bootstrap=list,
         folder=None,
