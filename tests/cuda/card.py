@@ -37,6 +37,8 @@ class Work:
     """The bytes that were read and written, by operation. Each one is assumed to pass over its tensors once."""
     waits: int = 0
     """How often the host has waited for the device."""
+    replays: int = 0
+    """How many graphs it has launched."""
     peak: int = 0
     """The most bytes that tensors have taken."""
 
@@ -44,6 +46,8 @@ class Work:
 class Card:
     def __init__(self):
         self.used, self._storages = 0, set()
+        self.graph = None
+        """The graph that is being captured."""
         self.replace()
 
     def replace(self, precision="bfloat16", memory=80e9, *, has_values=True):
@@ -67,6 +71,12 @@ class Card:
             gc.collect()
         self.work = Work(peak=self.used)
         return self.work
+
+    def wait(self):
+        """Count that the host waits for the card, which would never end during a capture."""
+        if self.graph is not None:
+            raise RuntimeError("operation not permitted when stream is capturing")
+        self.work.waits += 1
 
     def hold(self, storage):
         """Count a storage until it is freed. There is no allocator, so no memory is cached or wasted."""

@@ -7,8 +7,9 @@ from types import SimpleNamespace
 
 import torch
 import torch.nn.functional as F
+from torch.nn.attention import varlen
 
-from . import guard, tensors
+from . import graphs, guard, tensors
 from .card import aten, card
 
 _plain_attention = F.scaled_dot_product_attention
@@ -25,7 +26,7 @@ class Stream(contextlib.nullcontext):
         return self
 
     def synchronize(self):
-        card.work.waits += 1
+        card.wait()
 
     def wait(self, other=None):
         pass
@@ -78,7 +79,10 @@ def plug_in(precision):
         Event=Stream,
         is_available=lambda: True,
         is_initialized=lambda: True,
-        is_current_stream_capturing=lambda: False,
+        CUDAGraph=graphs.Graph,
+        graph=graphs.capturing,
+        graph_pool_handle=tuple,
+        is_current_stream_capturing=lambda: card.graph is not None,
         is_bf16_supported=lambda including_emulation=True: including_emulation or card.capability >= (8, 0),
         device_count=lambda: 1,
         current_device=lambda: 0,
@@ -94,6 +98,8 @@ def plug_in(precision):
         cudart=lambda: locking,
     )
     F.scaled_dot_product_attention = attention
+    varlen.varlen_attn = graphs.varlen_attn
+    torch.Tensor.pin_memory = lambda tensor: tensor
     sys.modules["bitsandbytes"] = None  # It would call the real driver, so it counts as not installed.
     # Module.to() then keeps the identity of parameters, and so their ties, as it does on a real card.
     torch.__future__.set_swap_module_params_on_conversion(True)

@@ -71,20 +71,20 @@ def dispatch(operation, /, *args, **kwargs):
     inner_args, inner_kwargs = _map(_inner, args), {name: _map(_inner, value) for name, value in kwargs.items()}
     target = args[0].device if kind is aten.copy_ else kwargs.get("device")
     if kind in WAITING:
-        card.work.waits += 1
+        card.wait()
     if kind is aten._local_scalar_dense and inner_args[0].is_meta:
         return True if args[0].dtype is torch.bool else 0
     if target is not None and target.type != "cuda":
         return _on_host(operation, inner_args, inner_kwargs)
     if kind is aten.copy_ and not args[1].is_cuda and not any(args[2:]):
-        card.work.waits += 1  # A copy from the host waits too, unless it has non_blocking.
+        card.wait()  # A copy from the host waits too, unless it has non_blocking.
     if "device" in kwargs:
         inner_kwargs["device"] = card.backing
-    if kind is aten.histc:  # Only CUDA counts integers.
-        result = operation(inner_args[0].double(), *inner_args[1:], **inner_kwargs).to(args[0].dtype)
-    else:
-        result = (decomposition_table[operation] if kind in FUSED else operation)(*inner_args, **inner_kwargs)
+    function = _histogram if kind is aten.histc else decomposition_table[operation] if kind in FUSED else operation
+    result = function(*inner_args, **inner_kwargs)
     card.count(operation, inner_args, inner_kwargs, result)
+    if card.graph is not None:
+        card.graph.record(operation, function, inner_args, inner_kwargs, result)
     if torch.Tag.inplace_view in operation.tags:
         return return_and_correct_aliasing(operation, args, kwargs, CudaTensor(result))
     if operation.is_view and torch.is_inference_mode_enabled() and not args[0].is_inference():
@@ -94,10 +94,16 @@ def dispatch(operation, /, *args, **kwargs):
     return _map(lambda inner: changed[id(inner)] if id(inner) in changed else CudaTensor(inner), result)
 
 
+def _histogram(values, *args, **kwargs):
+    """Only CUDA counts integers."""
+    return aten.histc(values.double(), *args, **kwargs).to(values.dtype)
+
+
 def _on_host(operation, args, kwargs):
     """Run an operation whose result is not on the card."""
     is_copy = operation.overloadpacket in (aten.copy_, aten._to_copy)
-    card.work.waits += is_copy
+    if is_copy:
+        card.wait()
     if is_copy and card.backing.type == "meta":
         args = _map(lambda t: torch.full((), UNKNOWN).to(t.dtype).expand(t.shape) if t.is_meta else t, args)
     return operation(*args, **kwargs)

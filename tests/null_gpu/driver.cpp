@@ -76,6 +76,8 @@ struct Card {
   std::map<const char*, long> launches;
   std::map<void*, size_t> allocations;
   size_t used = CONTEXT_BYTES;
+  void* captured_stream = nullptr;
+  unsigned long long captures = 0;
 };
 
 // Libraries register kernels before static objects are built, and free memory after they are destroyed.
@@ -89,6 +91,8 @@ int count(const char* name) {
   card().launches[name ? name : "unknown"]++;
   return 0;
 }
+
+bool is_capturing(void* stream) { return stream && stream == card().captured_stream; }
 
 int launch(const void* kernel) { return count(card().kernel_names[kernel]); }
 
@@ -136,7 +140,10 @@ SUCCEEDS(cuGetExportTable, (), return CUDA_ERROR_NOT_SUPPORTED)
 SUCCEEDS(cuGetProcAddress_v2, (const char*, void** out), *out = nullptr; return CUDA_ERROR_NOT_FOUND)
 
 const char* cudaGetErrorName(int) { return "null GPU"; }
-const char* cudaGetErrorString(int error) { return error == cudaErrorMemoryAllocation ? "out of memory" : "null GPU"; }
+const char* cudaGetErrorString(int error) {
+  if (error == cudaErrorStreamCaptureUnsupported) return "operation not permitted when stream is capturing";
+  return error == cudaErrorMemoryAllocation ? "out of memory" : "null GPU";
+}
 
 int cudaGetDriverEntryPointByVersion(const char* name, void** out, int, long, int* is_missing) {
   *out = dlsym(RTLD_DEFAULT, name);
@@ -171,9 +178,23 @@ int cudaGetDeviceProperties(cudaDeviceProp* out) {
 GIVES(cudaStreamCreateWithPriority, void*, malloc(1))
 GIVES(cudaEventCreateWithFlags, void*, malloc(1))
 GIVES(cudaEventElapsedTime, float, 10)
-SUCCEEDS(cudaStreamIsCapturing, (void*, int* status), *status = 0)
-SUCCEEDS(cudaStreamGetCaptureInfo, (void*, int* status), *status = 0)
 SUCCEEDS(cudaDeviceGetStreamPriorityRange, (int* least, int* most), *least = 0; *most = -3)
+
+// --- graphs
+
+SUCCEEDS(cudaStreamBeginCapture, (void* stream), card().captured_stream = stream; card().captures++)
+SUCCEEDS(cudaStreamEndCapture, (void*, void** graph), card().captured_stream = nullptr; *graph = &card())
+SUCCEEDS(cudaStreamIsCapturing, (void* stream, int* status), *status = is_capturing(stream))
+SUCCEEDS(cudaStreamGetCaptureInfo, (void* stream, int* status, unsigned long long* id),
+  *status = is_capturing(stream);
+  if (id) *id = card().captures)
+SUCCEEDS(cudaGraphGetNodes, (void*, void*, size_t* nodes), *nodes = 1)
+GIVES(cudaGraphInstantiateWithFlags, void*, &card())
+GIVES(cudaGraphInstantiate, void*, &card())
+COUNTED(cudaGraphLaunch)
+// A captured kernel does not run, so a real driver refuses to wait for it.
+SUCCEEDS(cudaStreamSynchronize, (void* stream), if (is_capturing(stream)) return cudaErrorStreamCaptureUnsupported)
+SUCCEEDS(cudaDeviceSynchronize, (), if (card().captured_stream) return cudaErrorStreamCaptureUnsupported)
 
 // --- kernels
 
