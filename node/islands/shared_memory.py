@@ -54,8 +54,6 @@ class Counters:
     batch: int = 0
     """The sample units of the last step that was begun."""
     micro_batch: int = 0
-    trying: int = 0
-    """Whether ``micro_batch`` is on trial, being larger than any size known to fit."""
     skipped: int = 0
     """The steps skipped for a non-finite gradient since the peer's process started. They add no tokens."""
     consecutive_skips: int = 0

@@ -12,7 +12,6 @@ from atoll.node.data.cache import FOLDER
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, InnerConfig
 from atoll.node.models.data_config import DataConfig
-from atoll.node.training.microbatch import FIRST_TRY
 from atoll.node.training.options import DeviceOptions
 
 from .encoding.device_encoder import encoded_bytes
@@ -88,7 +87,6 @@ class TrainerConfig:
             device=self.device,
             threads=self.threads or None,
             micro_batch=self.micro_batch,
-            patience=FIRST_TRY,
             coding=coding,
             encoded=encoded,
             cache=str(self.folder / FOLDER) if self.folder is not None else None,

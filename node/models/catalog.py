@@ -10,7 +10,7 @@ from .huggingface.hf import HFSpec
 from .huggingface.lora import LoraSpec
 from .module import ModuleSpec
 from .module_config import ModuleConfig
-from .spec import SHALLOW_VOCABULARY, ModelSpec
+from .spec import ModelSpec
 from .staged import StagedSpec
 
 
@@ -23,15 +23,6 @@ def spec_of(config: AnyModelConfig) -> ModelSpec:
     if isinstance(config, ModuleConfig):
         return ModuleSpec(config)
     return HFSpec(config) if config.lora_rank is None else LoraSpec(config)
-
-
-def shallow_spec(config: AnyModelConfig, depth: int) -> ModelSpec:
-    """Return a stand-in for a built-in or Hugging Face model: its first ``depth`` blocks, few tokens and no weights."""
-    spec = spec_of(config)
-    if isinstance(spec, HFSpec):
-        without_tokens = spec.config.model_copy(update={"added_rows": None, "lora_tokens": None})
-        return type(spec)(without_tokens, depth=depth)
-    return spec_of(config.model_copy(update={"layers": depth, "vocab": SHALLOW_VOCABULARY}))
 
 
 def local_initial(chain: Manifest) -> GlobalState | None:

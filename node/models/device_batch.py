@@ -4,6 +4,9 @@ from typing import NamedTuple
 
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_map_only
+
+from .varlen import Boundaries
 
 
 class DeviceBatch(NamedTuple):
@@ -20,6 +23,8 @@ class DeviceBatch(NamedTuple):
     scored: Tensor | None = None
     """The flat indices of the predictions that get logits. They include all that ``mask`` keeps, so the loss is the
     same. None means all."""
+    boundaries: Boundaries | None = None
+    """Given for a single row whose examples ``varlen_attn`` keeps apart, instead of a mask from ``positions``."""
 
     @classmethod
     def from_tokens(
@@ -27,6 +32,10 @@ class DeviceBatch(NamedTuple):
     ) -> DeviceBatch:
         """Return views of ``tokens`` and their ``positions``, both [batch, time + 1], so that one copy suffices."""
         return cls(tokens[:, :-1], tokens[:, 1:], mask, None if positions is None else positions[:, :-1], scored)
+
+    def to(self, device: torch.device) -> DeviceBatch:
+        """Start to copy a batch from the host to a CUDA device. Pinned memory lets that wait behind earlier work."""
+        return tree_map_only(Tensor, lambda tensor: tensor.pin_memory().to(device, non_blocking=True), self)
 
     @property
     def scored_count(self) -> int:

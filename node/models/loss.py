@@ -31,8 +31,12 @@ def next_token_loss(network: Network, batch: DeviceBatch, reduction: str = "mean
     Raises:
         ConfigError: A sequence has several examples, and the model cannot keep them apart.
     """
-    targets = select(_masked(batch.targets, batch.mask), batch.scored)
-    return loss_of_outputs(network.outputs(batch), targets, reduction)
+    return loss_of_outputs(network.outputs(batch), scored_targets(batch), reduction)
+
+
+def scored_targets(batch: DeviceBatch) -> Tensor:
+    """Return the target of each prediction that gets logits, or ``IGNORED``."""
+    return select(_masked(batch.targets, batch.mask), batch.scored)
 
 
 def loss_of_outputs(outputs: Outputs, targets: Tensor, reduction: str, mask: Tensor | None = None) -> Tensor:
@@ -169,9 +173,6 @@ class _FusedLosses(torch.autograd.Function):
 class Adapted(Protocol):
     """A network whose trained weights are adapters on a frozen base."""
 
-    def outputs(self, batch: DeviceBatch) -> Outputs:
-        """See :meth:`.network.Network.outputs`."""
-
     def base_states(self, batch: DeviceBatch) -> Tensor:
         """Return for each scored prediction a vector that decides the base's logits, with shape [predictions, size]."""
 
@@ -179,7 +180,7 @@ class Adapted(Protocol):
         """Return the logits for some rows of :meth:`base_states`."""
 
 
-def mixed_losses(network: Adapted, batch: DeviceBatch, base_states: Tensor) -> tuple[Tensor, Tensor]:
+def mixed_losses(network: Adapted, batch: DeviceBatch, outputs: Outputs, base_states: Tensor) -> tuple[Tensor, Tensor]:
     """Return the summed losses of a pass's trained predictions, and of its rehearsed ones.
 
     The second is the cross-entropy from the base's distribution. It exceeds KL(base ‖ model) by the base's entropy,
@@ -188,10 +189,10 @@ def mixed_losses(network: Adapted, batch: DeviceBatch, base_states: Tensor) -> t
     Args:
         network: The model.
         batch: Its mask keeps the trained predictions. The rehearsed ones are the last that it scores.
+        outputs: The model's for that batch.
         base_states: Those of the rehearsed predictions.
     """
     assert batch.scored is not None
-    outputs = network.outputs(batch)
     head, count = outputs.head, batch.scored_count - len(base_states)
     trained, rehearsed = outputs.values.split([count, len(base_states)], dim=1)  # type: ignore[no-untyped-call]
     targets = select(_masked(batch.targets, batch.mask), batch.scored[:count])

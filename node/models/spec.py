@@ -27,8 +27,6 @@ if TYPE_CHECKING:
 Floats = NDArray[np.float32]
 ROUTED = r"\.experts\.|\.block_sparse_moe\.(in|out)put_linear\.|\.mlp\.(in|out)put_linear\."
 """Finds the routed experts of a mixture in the names of modules and parameters."""
-SHALLOW_VOCABULARY = 256
-"""The tokens of the stand-in from which a model's blocks are compiled."""
 
 
 class ModelSpec(ABC):

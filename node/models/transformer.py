@@ -20,6 +20,10 @@ from .device_batch import DeviceBatch, select
 from .network import ChunkedHead, NextLogits, Outputs, chunk_rows, groups_cost_memory, linear_head, views_of
 from .rms_norm import RMSNorm
 from .tensor_specs import matrices, tensor_specs
+from .varlen import Boundaries, attend_within
+
+Visible = Tensor | Boundaries | None
+"""What a token attends to: what a mask keeps, its own example in a packed row, or all tokens before it."""
 
 
 class QKNorm(nn.Module):
@@ -43,12 +47,14 @@ class Attention(nn.Module):
         self.qkv, self.out = p["qkv"], p["out"]
         self.qk_norm = QKNorm(config, p) if config.has_qk_norm else nn.Identity()
 
-    def forward(self, x: Tensor, turn: Tensor, visible: Tensor | None = None) -> Tensor:
+    def forward(self, x: Tensor, turn: Tensor, visible: Visible = None) -> Tensor:
         batch, time, width = x.shape
         qkv = F.linear(x, self.qkv).view(batch, time, self.heads + 2 * self.kv_heads, -1).transpose(1, 2)
         qk, v = qkv.split([self.heads + self.kv_heads, self.kv_heads], dim=1)
         qk = rotate(self.qk_norm(qk), turn)
         q, k = qk.split([self.heads, self.kv_heads], dim=1)
+        if isinstance(visible, Boundaries):
+            return F.linear(attend_within(q, k, v, visible).flatten(2), self.out)
         grouped = self.heads != self.kv_heads
         # CUDA's memory-efficient kernel for masks does not know groups.
         if grouped and (visible is not None or groups_cost_memory(x.device)):
@@ -76,7 +82,7 @@ class Block(nn.Module):
         self.ffn_norm = RMSNorm(p["ffn_norm"])
         self.ffn = SwiGLU(p["gate_up"], p["down"])
 
-    def forward(self, x: Tensor, turn: Tensor, visible: Tensor | None = None) -> Tensor:
+    def forward(self, x: Tensor, turn: Tensor, visible: Visible = None) -> Tensor:
         x = x + self.attention(self.attention_norm(x), turn, visible)
         return x + self.ffn(self.ffn_norm(x))
 
@@ -110,12 +116,20 @@ class Transformer(nn.Module):
         """Return the logits [batch, time, vocab] for ``tokens`` [batch, time], where time is at most the context."""
         return F.linear(self._hidden(tokens, positions), self.head)
 
-    def _hidden(self, tokens: Tensor, positions: Tensor | None) -> Tensor:
-        return self.norm(run_blocks(self.blocks, F.embedding(tokens, self.embedding), self.turn, positions))
+    def _hidden(self, tokens: Tensor, positions: Tensor | None, boundaries: Boundaries | None = None) -> Tensor:
+        return self.norm(run_blocks(self.blocks, F.embedding(tokens, self.embedding), self.turn, positions, boundaries))
+
+    def hidden(self, batch: DeviceBatch) -> Tensor:
+        """Return the input of the head."""
+        return self._hidden(batch.inputs, batch.positions, batch.boundaries)
 
     def outputs(self, batch: DeviceBatch) -> Outputs:
         """See :meth:`.network.Network.outputs`."""
-        hidden = select(self._hidden(batch.inputs, batch.positions), batch.scored)
+        return self.outputs_of(self.hidden(batch), batch)
+
+    def outputs_of(self, hidden: Tensor, batch: DeviceBatch) -> Outputs:
+        """Return the outputs for the result of :meth:`hidden`."""
+        hidden = select(hidden, batch.scored)
         if rows := chunk_rows(self.logits_at_once, batch.scored_count, self.config.vocab):
             return Outputs(hidden, ChunkedHead(linear_head(self.head), rows))
         return Outputs(F.linear(hidden, self.head))
@@ -125,16 +139,20 @@ class Transformer(nn.Module):
         return lambda text: self(torch.tensor([text[-self.config.context :]], device=self.turn.device))[0, -1]
 
 
-def run_blocks(blocks: nn.ModuleList, x: Tensor, turn: Tensor, positions: Tensor | None) -> Tensor:
+def run_blocks(
+    blocks: nn.ModuleList, x: Tensor, turn: Tensor, positions: Tensor | None, boundaries: Boundaries | None = None
+) -> Tensor:
     """Pass ``x`` [batch, time, width] through the blocks. With ``positions``, a token sees only its own example."""
-    time, visible = x.shape[1], None
+    time = x.shape[1]
+    visible: Visible = boundaries
     if positions is None:
         turn = turn[:, :time].contiguous().detach()  # A compiled block then sees the same layout at any length.
     else:
         positions = positions.clamp(min=0)[:, None]  # Each token of padding becomes an example.
-        index = torch.arange(time, device=x.device)
-        visible = (index <= index[:, None]) & (index >= (index - positions)[..., None])
         turn = turn[:, positions]
+        if boundaries is None:
+            index = torch.arange(time, device=x.device)
+            visible = (index <= index[:, None]) & (index >= (index - positions)[..., None])
     for block in blocks:
         x = block(x, turn, visible)
     return x

@@ -66,6 +66,7 @@ def _fitted(event: dict[str, Any]) -> str | None:
         "activation checkpointing": event.get("checkpointing"),
         "repeated forward passes": event.get("recompute"),
         "8-bit optimizer state": event.get("optimizer_bits") == 8,
+        "CUDA graphs": event.get("graphs"),
         "compiled": event.get("compiled"),
     }
     parts += [setting for setting in is_used if is_used[setting]]
@@ -413,10 +414,9 @@ _LINES: dict[str, Callable[[dict[str, Any]], str | None]] = {
     "unreachable": describe_unreachable,
     # The trainer
     "trainer": _fitted,
+    "capturing": lambda _: "the trainer is checking its passes and capturing them as CUDA graphs",
     "compiling": lambda event: (
-        "the model is being compiled in the background while it trains; --no-compile skips that"
-        if event.get("background")
-        else "the trainer is compiling the model, which takes minutes the first time; --no-compile skips that"
+        "the trainer is compiling the model, which takes minutes the first time; --no-compile skips that"
     ),
     "compiled": lambda event: (
         f"the model now trains compiled, and a pass is {_number(event, 'speedup', '.2f')} times as fast"

@@ -12,13 +12,15 @@ unknown events and fields, because newer nodes may write more.
                 kernels or evaluator). It lasts until the next such event, or the next ``start`` or ``state``.
 ``start``       run, name, version, pid, addresses, device, rounds (the run's total outer steps).
 ``trainer``     A trainer process is ready: pid, device, name, threads, precision, micro_batch, encode, chunked_loss,
-                checkpointing, optimizer_bits, compiled, memory_needed, memory_free (device bytes; null on a CPU).
+                checkpointing, optimizer_bits, varlen, graphs, compiled, memory_needed, memory_free (device bytes; null
+                on a CPU).
 ``download``    Model or data files are being downloaded: file, done, total (bytes; 0 if unknown), background (true if
                 nothing waits for them yet).
 ``verifying``   The node is hashing its own data files: done, total (bytes).
 ``reading``     The trainer is reading text before it starts, which may take minutes: bytes.
-``compiling``   The model is being compiled, which may take minutes: background (true if it trains meanwhile).
-``compiled``    The trainer has adopted the code from the background: speedup (of a pass).
+``capturing``   The trainer is checking packed passes and capturing them as CUDA graphs, before it is ready.
+``compiling``   It is compiling the model, which may take minutes: background (false).
+``compiled``    It has adopted that code: speedup (of a trial pass).
 ``ended``       A trainer exited and is being replaced: reason, hung (then also silent and limit, in seconds),
                 lost_steps, lost_tokens, lost_units (the samples of the lost steps and of the interrupted one).
 ``state``       state (starting, joining, training, averaging, waiting, paused, finished or leaving), and a reason if

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import sys
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from functools import partial
@@ -305,25 +304,21 @@ class TrainingNode(PausableNode):
             chain.manifest.round.silence,
             self._options.precision,
             chain.manifest.batch > 0,
+            has_fixed_shapes=True,
         )
 
     # --- what differs for a stage
 
     def _fixed_settings(self, manifest: Manifest) -> object:
         """Return the settings by which a trainer arranges its memory. When they change, a new one is started."""
-        rules, inner, options = manifest.round, self._session.inner, self._options
-        may_be_mps = options.device == "mps" or (options.device == "auto" and sys.platform == "darwin")
-        # Such a trainer never tries a larger micro-batch, so it has to be fitted to the batch.
-        is_capped = (
-            self._devices.world is not None or options.device_memory is not None or may_be_mps or options.compile
-        )
+        rules, inner = manifest.round, self._session.inner
         coding = self._coding(manifest)[0]
         return (
             inner.optimizer,
             DataConfig.from_table(manifest.data).packing,
             rules.overlap > 0,
             rules.in_flight > 1,
-            inner.batch if is_capped else None,
+            inner.batch,
             coding,
             rules.silence,
             manifest.batch > 0,

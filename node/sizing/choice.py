@@ -8,6 +8,7 @@ from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.rules.inner_optimizers import inner_optimizer
 
 from .device import RUNTIME, Fit, Settings, fit
+from .passes import largest_micro_batch
 from .precision import Precision
 from .shape import ModelShape
 
@@ -106,6 +107,8 @@ def _fit_on(run: Workload, shape: ModelShape, card: Hardware, limit: int | None,
         capacity = max(capacity - DESKTOP, 0)
     batch = -(-run.batch // shards)
     size = min(run.micro_batch or batch, batch)
+    if card.kind != "cpu" and not run.in_flight:
+        size = min(size, largest_micro_batch(shape.context))
     lacks_float16 = shape.frozen_dtype == "bfloat16"  # Autocast cannot mix the two half-precision types.
     would_overflow = card.precision == "float16" and shape.overflows_float16 and not card.is_forced
     wanted = Settings(

@@ -11,6 +11,17 @@ CPU_PASS_TOKENS = 64
 """The tokens that a CPU is assumed to compute in the time that one more pass costs."""
 GPU_PASS_TOKENS = 2048
 """The same for a GPU, which waits for the host to launch each kernel, and for devices that gather their weights."""
+MOST_PASS_TOKENS = 16_384
+"""A larger pass takes more memory and is hardly faster. Its logits could also exceed 32-bit indices."""
+SHORTEST_ROW = 128
+"""A GPU computes so few tokens in the time in which it reads the weights."""
+SPLIT_FROM = 4096
+"""Fixed shapes grow by about a quarter up to so many tokens, and double from there. More tokens are split into two
+passes that are both large enough."""
+PAUSE_SECONDS = 1.0
+"""The target duration of a pass, which cannot be interrupted."""
+EFFICIENT_TOKENS = 512
+"""Fewer tokens than this in one pass use a device poorly."""
 
 
 class PassShape(NamedTuple):
@@ -18,6 +29,51 @@ class PassShape(NamedTuple):
 
     sequences: int
     length: int
+
+    @property
+    def tokens(self) -> int:
+        return self.sequences * self.length
+
+
+def largest_micro_batch(context: int) -> int:
+    """Return the most full sequences that are worth a single pass."""
+    return max(MOST_PASS_TOKENS // context, 1)
+
+
+def interruptible_tokens(tokens_per_second: float, longest: float) -> int:
+    """Return the tokens of a pass that takes about ``PAUSE_SECONDS``, or up to ``longest`` seconds to be efficient."""
+    return int(max(PAUSE_SECONDS * tokens_per_second, min(EFFICIENT_TOKENS, longest * tokens_per_second)))
+
+
+def fixed_shapes(micro_batch: int, context: int, *, has_positions: bool, is_varlen: bool) -> list[PassShape]:
+    """Return the shapes of a trainer's passes, the smallest first: 128, 160, 192, 256, 320 tokens and so on.
+
+    Args:
+        micro_batch: The full sequences of the largest pass.
+        context: The tokens of a full sequence.
+        has_positions: Whether a row may hold shorter examples. Otherwise passes hold whole sequences.
+        is_varlen: Whether a pass is one row. A mask would make its attention slow if that were longer than the context.
+    """
+    most = micro_batch * context
+    sizes = {context, most}
+    power = SHORTEST_ROW
+    while power < most:
+        sizes |= {power, power * 5 // 4, power * 3 // 2} if power < SPLIT_FROM else {power}
+        power *= 2
+    shapes = set()
+    for size in (size for size in sizes if size <= most):
+        if not has_positions or (size > context and not is_varlen):
+            size = context * -(-size // context)
+        shapes.add(PassShape(1, size) if is_varlen or size <= context else PassShape(size // context, context))
+    return sorted(shapes)
+
+
+def next_shape(shapes: Sequence[PassShape], tokens: int) -> PassShape:
+    """Return the shape for the next pass if so many tokens remain. Few of them are padded, and many are split."""
+    covering = next((shape for shape in shapes if shape.tokens >= tokens), shapes[-1])
+    if covering.tokens <= max(SPLIT_FROM, tokens + tokens // 8):
+        return covering
+    return max((shape for shape in shapes if shape.tokens <= tokens), default=covering)
 
 
 def pass_lengths(context: int, *, is_eager_cpu: bool = False) -> tuple[int, ...]:

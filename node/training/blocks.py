@@ -42,11 +42,6 @@ class Blocks:
         return self._code is not None
 
     @property
-    def code(self) -> CompiledCode | None:
-        """The compiled code in use."""
-        return self._code
-
-    @property
     def misses(self) -> int:
         """How often a block or the loss has run eagerly although the model is compiled."""
         return 0 if self._code is None else self._code.misses
@@ -59,43 +54,19 @@ class Blocks:
         self._install()
         return True
 
-    def keep_activations(self) -> None:
-        """Undo :meth:`checkpoint`."""
-        self.is_checkpointed = False
-        self._install()
-
-    def compile(self, warm_up: Callable[[], None]) -> str:
-        """Compile the blocks and the loss, and return why that failed or an empty string. A failure changes nothing.
-
-        Args:
-            warm_up: Runs a forward and a backward pass for each shape that is to be compiled.
-        """
+    def compile(self) -> None:
+        """Run with code that the passes within :meth:`compiling` generate."""
         if not self._blocks:
-            return "the model has no repeated blocks"
-        try:
-            self.use(CompiledCode())
-            with self.compiling():
-                warm_up()
-        except Exception as error:  # A missing compiler, an old card and an unusual model each fail in their own way.
-            self.discard_compiled()
-            return reason_of(error)
-        return ""
+            raise RuntimeError("the model has no repeated blocks")
+        self._use(CompiledCode())
 
-    def depth_of_all_kinds(self) -> int:
-        """Return how many of the first blocks need all the code that any block needs."""
-        kinds = [_kind_of(block) for block in self._blocks]
-        last_new = max(map(kinds.index, kinds), default=0)
-        return min(max(last_new + 1, 2), len(kinds))  # The input of the first block may have a type of its own.
-
-    def use(self, code: CompiledCode) -> None:
-        """Run with ``code`` from now on."""
+    def _use(self, code: CompiledCode | None) -> None:
         self._code = code
         self._install()
 
     def discard_compiled(self) -> None:
         """Run eagerly from now on."""
-        self._code = None
-        self._install()
+        self._use(None)
 
     @contextlib.contextmanager
     def compiling(self, varying: Collection[int] = ()) -> Iterator[None]:
@@ -133,29 +104,16 @@ class Blocks:
     def eagerly(self) -> Iterator[None]:
         """Run the blocks without compiled code, for passes whose shapes it is not meant for."""
         code = self._code
-        if code is None:
-            yield
-            return
-        self.discard_compiled()
+        self._use(None)
         try:
             yield
         finally:
-            self.use(code)
+            self._use(code)
 
     def _install(self) -> None:
         for block, plain in zip(self._blocks, self._plain, strict=True):
             forward = plain if self._code is None else functools.partial(self._code.block, plain)
             block.forward = functools.partial(_checkpointed, forward) if self.is_checkpointed else forward
-
-
-def _kind_of(block: nn.Module) -> list[object]:
-    """Return what sets a block's code apart: its modules, their shapes, and settings such as a sliding window."""
-    kind: list[object] = [parameter.shape for parameter in block.parameters()]
-    for module in block.modules():
-        settings = {name: value for name, value in vars(module).items() if isinstance(value, int | float | str)}
-        settings.pop("layer_idx", None)
-        kind.append((type(module), settings))
-    return kind
 
 
 def reason_of(error: Exception) -> str:

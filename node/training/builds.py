@@ -1,6 +1,13 @@
-"""What the NVIDIA driver reports, and which build of torch suits it. This module does not import torch."""
+"""What the NVIDIA driver reports, which build of torch suits it, and what its compiler needs.
 
+This module does not import torch.
+"""
+
+import os
+import shutil
 import subprocess
+import sysconfig
+from pathlib import Path
 from typing import NamedTuple
 
 from atoll.installation import TESTED_TORCH, pip_install
@@ -81,3 +88,17 @@ def matching_build(version: str, driver: str, capability: tuple[int, int] | None
         return update if has_old_driver else "update the NVIDIA driver, or atoll if the card is newer than its torch"
     install = f"install the matching build: {pip_install('torch', BUILD)}"
     return f"{update}, and {install}" if has_old_driver else install
+
+
+def missing_build_tools(kind: str) -> tuple[str, str] | None:
+    """Return what ``torch.compile`` lacks on a kind of device, and the fix. Triton builds C, and a CPU needs C++."""
+    variable, compilers = ("CC", ("gcc", "clang")) if kind == "cuda" else ("CXX", ("g++", "clang++"))
+    missing = {}
+    if variable not in os.environ and not any(map(shutil.which, compilers)):
+        missing[compilers[0]] = compilers[0]
+    if not Path(sysconfig.get_path("include"), "Python.h").exists():
+        missing["Python.h"] = f"python{sysconfig.get_python_version()}-dev"
+    if not missing:
+        return None
+    fix = f"on Debian or Ubuntu, run `sudo apt install {' '.join(missing.values())} libc6-dev`"
+    return f"this machine lacks {' and '.join(missing)}", fix

@@ -17,11 +17,11 @@ from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.host_limits import available_memory
 
 from .builds import OLDEST_CAPABILITY, Card, matching_build, nvidia_cards
-from .microbatch import out_of_memory
 from .options import Devices, Gpu, Timing, ranked_gpus
 from .passes.agreement import difference_from_cpu
 from .precisions import cpu_has_bfloat16, forget_timings
 from .radeons import IdleCard, idle_radeon
+from .shortages import out_of_memory
 from .speed import product_speed, time_precisions, timed_precision
 
 NAMES = "auto, cpu, mps, cuda or cuda:N"

@@ -24,7 +24,7 @@ from atoll.node.sizing.passes import pass_lengths
 from atoll.node.sizing.shape import ModelShape
 from atoll.protocol.base.errors import ResourceError
 
-from .blocks import Blocks, reason_of
+from .blocks import Blocks
 from .device import release_cache
 from .fallbacks import OVERFLOWS_UNSCALED, TOO_LARGE_IN_FLOAT32
 from .fitting import has_8bit_state
@@ -32,28 +32,28 @@ from .frozen_weights import FrozenWeights
 from .loss_scale import LossScale
 from .optim import InnerOptimizer
 from .optimizer_state import fill, parts_of
-from .options import NOT_COMPILED, DeviceOptions
+from .options import DeviceOptions, Preparation
 from .passes.agreement import Outcome
-from .passes.compiling import CompileTrial
-from .passes.trial_passes import TRIAL_SCALE, TrialPass, random_weights
-from .passes.verdicts import Verdict
+from .passes.code_cache import keep_compiled_code, record_compiled_code
+from .passes.compiled_code import check_compiler
+from .passes.fast_paths import Check, FastPath
+from .passes.trial_passes import TRIAL_SCALE, TrialPass, compared_passes, random_weights
 
 MOVED_AT_ONCE = 1 << 24
 """The most elements of a shift that are copied to the device at a time."""
 SELF_COMPILING = ("cuda",)
 """The kinds of device that compile unasked. A CPU gains little, and torch's compiler for Apple GPUs is a prototype."""
-IN_LOCKSTEP = (
-    "the other stages or ranks would have to wait for it; --compile does it before training starts, and --no-compile "
-    "hides this line"
-)
+SHORT_RUN = 300.0
+"""The seconds of a whole run's passes below which compiling does not pay. It takes about a minute, and is assumed to
+save a fifth of them."""
 MISSES_GROWTH = 100
 """The factor by which the calls that miss the compiled code must grow before the user is told again."""
 
 
 class DeviceModel(ABC):
-    """Builds a model with the settings of a :class:`Fit`, moves its weights, and economises when memory runs out.
+    """Builds a model with the settings of a :class:`Fit`, makes its passes fast, and economises when memory runs out.
 
-    A subclass runs the passes. :class:`.learner.Learner` describes the arguments.
+    A subclass runs the passes. :class:`.learner.Learner` describes the arguments. ``steps`` are those of the whole run.
     """
 
     lengths: tuple[int, ...]
@@ -68,13 +68,15 @@ class DeviceModel(ABC):
         fit: Fit,
         options: DeviceOptions,
         on_notice: Callable[[str], None],
+        on_prepare: Callable[[Preparation], None],
+        steps: int,
         apart: bool = False,
-        on_compile: Callable[[], None] = lambda: None,
     ) -> None:
         self.inner, self.host, self.device = inner, torch.from_numpy(host), device
         self.fit = fit
         """The settings that training started with, and the memory that they were calculated to take."""
-        self._spec, self._on_notice = spec, on_notice
+        self._spec, self._on_notice, self._on_prepare = spec, on_notice, on_prepare
+        self._options = options
         self.dtype: torch.dtype = getattr(torch, fit.settings.precision)
         self.loss_scale = LossScale() if self.dtype is torch.float16 else None
         self._base_dtype = torch.bfloat16 if fit.settings.has_bfloat16_base else self.dtype
@@ -83,21 +85,13 @@ class DeviceModel(ABC):
         """The frozen weights, once training has left float16."""
         self.model = self._build(spec, apart)
         self._bits = fit.settings.optimizer_bits
-        self._forced_precision = options.precision
         self._start_optimizer()
         self._has_stepped = False
         self.speedup: float | None = None
-        """The speed of a compiled pass relative to an eager one, if they were timed."""
+        """The speed of a compiled trial pass relative to an uncompiled one."""
         self._told_misses = 0
-        self.awaits_trial = False
-        """Whether the caller should run a :class:`.passes.background.BackgroundTrial` between the steps."""
-        if options.compile:
-            on_compile()
-            self._compile()
-        elif may_compile(options, spec, device):
-            self.awaits_trial = fit.settings.shards == 1 and not fit.settings.in_flight
-            if not self.awaits_trial:
-                on_notice(NOT_COMPILED.format(IN_LOCKSTEP))
+        if may_compile(options, spec, device) or self._may_fix_shapes():
+            self._prepare(steps)
 
     def _build(self, spec: ModelSpec, apart: bool) -> Network:
         """Set ``flat``, and return the model whose trained parameters are views into it."""
@@ -122,46 +116,93 @@ class DeviceModel(ABC):
         self.optimizer: InnerOptimizer = self._new_optimizer(self._bits)
         if self.optimizer.muon is None:
             return
-        if self._forced_precision is not None:
-            self.optimizer.muon.dtype = getattr(torch, self._forced_precision)
+        if self._options.precision is not None:
+            self.optimizer.muon.dtype = getattr(torch, self._options.precision)
         elif self.device.type == "cpu" and self.dtype is torch.bfloat16:
             self.optimizer.muon.dtype = self.dtype
 
     def _new_optimizer(self, bits: int) -> InnerOptimizer:
         return InnerOptimizer(self.model, self.inner, bits)
 
-    def _compile(self) -> None:
-        """Compile the model if :class:`CompileTrial` approves, and tell the user of any objection."""
+    def _prepare(self, steps: int) -> None:
+        """Adopt the fast paths that agree with the plain one. If memory runs out, economise and begin again."""
+
+        def adopt() -> None:
+            self._train_plainly()
+            check = Check(self, self._on_notice)
+            if self._may_fix_shapes():
+                self._on_prepare("capturing")
+                self._fix_shapes(check)
+            if may_compile(self._options, self._spec, self.device):
+                self._compile_if_it_pays(check, steps)
+
+        with random_weights(self.model.named.values(), are_shared=getattr(self, "flat", None) is self.host):
+            try:
+                self._frugally(adopt)
+            except ResourceError:  # Nothing fits, which the first step reports.
+                self._train_plainly()
+        release_cache(self.device)  # This raises if a kernel has spoilt the process, which is then started again.
+
+    def _train_plainly(self) -> None:
+        """Switch all fast paths off."""
+        self.blocks.discard_compiled()
+
+    def _may_fix_shapes(self) -> bool:
+        return False
+
+    def _fix_shapes(self, check: Check) -> None:  # noqa: B027 - a stage's shapes are those of its lane
+        """Adopt the fast paths that need fixed shapes."""
+
+    def _compile_if_it_pays(self, check: Check, steps: int) -> None:
+        uncompiled = check.seconds_per_token()
+        tokens = steps * self.inner.batch * self._spec.config.context / self.fit.settings.shards
+        if not (self._options.compile or self.holds_on_any_rank(uncompiled * tokens > SHORT_RUN)):
+            return
+        self._on_prepare("compiling")
         all_lengths = self.lengths
         if not can_isolate(self._spec.config):  # A loop over the tokens is compiled again for each length.
             self.lengths = all_lengths[::-4][::-1]
-        has_own_weights = getattr(self, "flat", None) is not self.host
-        try:
-            with random_weights(self.model.named.values() if has_own_weights else ()):
-                objection = CompileTrial(self).compile_now(is_compared=has_own_weights)
-        except Exception as error:  # Memory has run out, for example. The first step deals with that.
-            self._abandon_trial(error)
-            objection = f"a trial pass has failed: {reason_of(error)}"
-        if objection:
-            self.blocks.discard_compiled()
+        # A rank that missed a tool only within a pass would leave the others waiting there.
+        has_compiler = check.attempt("compiling", self._start_compiler)
+        if has_compiler and check.adopt(FastPath("compiling", self._compile, self._discard_compiled)):
+            self.speedup = round(uncompiled / check.seconds_per_token(), 2)
+        else:
             self.lengths = all_lengths
-        self.end_trial(Verdict(objection))
 
-    def end_trial(self, verdict: Verdict) -> None:
-        """Free the memory of a trial of compiled code, and tell the user of any objection."""
-        self.awaits_trial = False
-        self.speedup = verdict.speedup
-        release_cache(self.device)  # This raises if a kernel has spoilt the process, which is then started again.
-        if verdict.objection:
-            self._on_notice(NOT_COMPILED.format(verdict.objection))
+    def _start_compiler(self) -> None:
+        keep_compiled_code()
+        check_compiler(self.device)
 
-    def _abandon_trial(self, error: Exception) -> None:
-        """Prepare for eager training after a trial pass has failed, or raise if the process cannot continue."""
-        self._forget()
+    def _compile(self) -> None:
+        """Compile the blocks and the loss once for all sizes of each kind of pass."""
+        self.blocks.compile()
+        passes = self.trial_passes()
+        has_lengths = passes[0].length != passes[-1].length
+        kinds = set()
+        for trial in passes:
+            sizes = (trial.sequences, *self._varying_with_length(trial)) if has_lengths else (trial.sequences,)
+            # A later length may happen to equal the size of a head, and marking that too would compile again.
+            with self.blocks.compiling(() if trial.kind in kinds else sizes):
+                self._try(trial)
+            kinds.add(trial.kind)
+        record_compiled_code()
+        if self.blocks.misses:
+            raise RuntimeError("torch leaves the model's blocks uncompiled")
+
+    def _varying_with_length(self, trial: TrialPass) -> tuple[int, ...]:
+        """Return the sizes among a pass's tensors that depend on its length."""
+        return (trial.length,)
+
+    def _discard_compiled(self) -> None:
+        self.blocks.discard_compiled()
 
     @abstractmethod
     def trial_passes(self) -> list[TrialPass]:
         """Return passes whose compiled code serves all passes of training, the largest first."""
+
+    def compared_passes(self) -> list[TrialPass]:
+        """Return the passes on which a fast path must agree with the plain one."""
+        return compared_passes(self.trial_passes(), self._spec.config.context)
 
     @property
     def _trial_lengths(self) -> tuple[int, ...]:
@@ -179,13 +220,17 @@ class DeviceModel(ABC):
         (loss * scale).backward()  # type: ignore[no-untyped-call]
         return loss.detach()
 
-    def try_pass(self, trial: TrialPass, *, is_sampled: bool = False) -> Outcome:
-        """Compute and discard a gradient, and wait for the device. Every call draws the same random numbers."""
+    def try_pass(self, trial: TrialPass) -> Outcome:
+        """Return the outcome of a pass with the fast paths that are on. Every call draws the same random numbers."""
+        with self.blocks.without_compiling():
+            return self._try(trial)
+
+    def _try(self, trial: TrialPass) -> Outcome:
         gpus = [] if self.device.type == "cpu" else [self.device]
         try:
             with torch.random.fork_rng(gpus, device_type=self.device.type if gpus else "cuda"):
                 loss = self._trial_gradient(trial)
-            return Outcome.of(loss, self.model.named.values()) if is_sampled else Outcome(float(loss), torch.empty(0))
+            return Outcome.of(loss, self.model.named.values())
         finally:
             self._forget()
 
@@ -279,20 +324,6 @@ class DeviceModel(ABC):
             self.optimizer.reset()
         return fits
 
-    @contextlib.contextmanager
-    def economising(self, settings: Settings) -> Iterator[None]:
-        """Chunk the loss and checkpoint the activations for a while, if ``settings`` do."""
-        logits_at_once = self._network.logits_at_once
-        if settings.chunked_loss:
-            self._network.logits_at_once = logits_at_once or LOGITS_AT_ONCE
-        has_switched = settings.checkpointing and self.blocks.checkpoint()
-        try:
-            yield
-        finally:
-            self._network.logits_at_once = logits_at_once
-            if has_switched:
-                self.blocks.keep_activations()
-
     def _frugally[T](self, work: Callable[[], T]) -> T:
         """Return the result of ``work``, which starts again with more frugal settings whenever memory runs out.
 
@@ -327,6 +358,9 @@ class DeviceModel(ABC):
             self._network.logits_at_once = LOGITS_AT_ONCE
             self._on_notice(f"the memory of {self.device} ran out, so the loss is now computed in chunks")
             return True
+        if self._stop_replaying():
+            self._on_notice(f"the memory of {self.device} ran out, so training continues without CUDA graphs")
+            return True
         if self.blocks.checkpoint():
             self._on_notice(f"the memory of {self.device} ran out, so activation checkpointing is now on")
             return True
@@ -341,6 +375,10 @@ class DeviceModel(ABC):
             self._start_optimizer()
             self._on_notice(f"the memory of {self.device} ran out, so the optimizer state now has 8 bits")
             return True
+        return False
+
+    def _stop_replaying(self) -> bool:
+        """Give up the CUDA graphs, whose memory nothing else can use between two passes. Return False without any."""
         return False
 
     def _too_large_in_float32(self) -> ResourceError | None:

@@ -9,11 +9,14 @@ from atoll.node.models.config import InnerConfig
 from atoll.node.models.spec import ModelSpec
 from atoll.node.sizing.choice import Hardware, Workload, choose_fit
 from atoll.node.sizing.device import RUNTIME, Fit
+from atoll.node.sizing.passes import interruptible_tokens
 from atoll.node.sizing.precision import Precision
 from atoll.node.sizing.shape import ModelShape
+from atoll.node.sizing.step_time import EFFICIENCY
 
-from .device import dtype_name, free_memory, half_precision, is_unified, time_device, training_precision
+from .device import dtype_name, free_memory, half_precision, is_unified, release_cache, time_device, training_precision
 from .options import DeviceOptions
+from .speed import product_speed
 
 CONTEXT = RUNTIME // 2
 """The bytes that a process is assumed to take on a card by asking how many are free."""
@@ -47,12 +50,14 @@ def fit_device(
     is_packed: bool = False,
     precision: Precision | None = None,
     is_batch_variable: bool = False,
+    longest_pass: float | None = None,
 ) -> Fit:
     """Return the settings for training a model in the memory that is free on a device now.
 
     If only the estimated parts exceed that memory, the most frugal settings are returned, and the first step decides.
     The model must not be on the device yet. :func:`choose_fit`, :class:`Workload` and :class:`ModelShape` describe the
-    keyword arguments. Without a ``precision``, the device is timed once to find its fastest.
+    keyword arguments. Without a ``precision``, the device is timed once to find its fastest. With ``longest_pass``,
+    it is timed so that a pass takes about a second, and at most so many, unless a single sequence takes longer.
 
     Raises:
         DoesNotFit: The weights, gradients and optimizer state alone exceed the memory, or the total exceeds ``limit``.
@@ -74,7 +79,20 @@ def fit_device(
     found = choose_fit(run, shape, card, limit=limit, shards=shards)
     if found.is_refused:
         raise found.error(str(device))
-    return found
+    if longest_pass is None or found.settings.micro_batch == 1:
+        return found
+    most = _interruptible_sequences(shape, device, getattr(torch, found.settings.precision), longest_pass)
+    if most >= found.settings.micro_batch:
+        return found
+    return choose_fit(replace(run, micro_batch=most), shape, card, limit=limit, shards=shards)
+
+
+def _interruptible_sequences(shape: ModelShape, device: torch.device, dtype: torch.dtype, longest: float) -> int:
+    with torch.random.fork_rng([]):  # Dropout must not depend on how many products were timed.
+        speed = EFFICIENCY * product_speed(device, dtype)
+    release_cache(device)
+    operations = 6 * (shape.total + shape.layers * shape.width * shape.context)
+    return max(interruptible_tokens(speed / operations, longest) // shape.context, 1)
 
 
 def fit_with_options(

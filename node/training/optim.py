@@ -57,6 +57,7 @@ class InnerOptimizer:
         self.parameters = list(model.named.values())
         self._groups: list[Group] = []
         """Their order is that of a saved state."""
+        self._keeps_gradients = False
         spec = config.optimizer_spec
         whole = model.matrices if spec.needs_whole_matrices else {}
         rest = [(name, p) for name, p in model.named.items() if name not in whole]
@@ -119,8 +120,16 @@ class InnerOptimizer:
 
     def zero_grad(self) -> None:
         """Discard the gradients."""
+        if self._keeps_gradients:
+            torch._foreach_zero_(self._gradients())
+            return
         for parameter in self.parameters:
             parameter.grad = None
+
+    def keep_gradients(self, is_kept: bool) -> None:
+        """Discard the gradients, and say whether they stay in the same memory from now on, as a CUDA graph needs."""
+        self._keeps_gradients = is_kept
+        self.zero_grad()
 
     def configure(self, config: InnerConfig) -> None:
         """Use other settings of the same optimizer from now on. The state is kept."""

@@ -4,6 +4,7 @@ import contextlib
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 
@@ -11,6 +12,8 @@ from atoll.node.sizing.precision import Precision
 
 COMPILE_TIMEOUT = 900.0
 """Seconds that compiling the model may take."""
+Preparation = Literal["capturing", "compiling"]
+"""What a trainer may do before its first step. Either may crash or hang."""
 NOT_COMPILED = "training without compiling, because {}"
 LEAST_FREE = 1 << 30
 """The free bytes below which a card is not suitable for any model."""
@@ -33,6 +36,8 @@ class DeviceOptions(msgspec.Struct, frozen=True):
     """The precision of the passes and of Muon's iteration. None means the fastest."""
     is_batch_variable: bool = False
     """Whether the run may give this node more sequences in a step than ``inner.batch``."""
+    has_fixed_shapes: bool = False
+    """Whether a GPU packs the examples into passes of fixed shapes, and replays them as CUDA graphs, where it can."""
 
 
 @dataclass(frozen=True)

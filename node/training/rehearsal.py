@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from atoll.node.data.samples import PADDING, Batch
+from atoll.node.models.device_batch import DeviceBatch
 from atoll.node.sizing.passes import PassShape
 
 from .passes.trimming import Pass, scored_tokens, split, trimmed_lengths
@@ -31,7 +32,8 @@ class Conversation(NamedTuple):
 class MixedPass(NamedTuple):
     """A pass, and the conversations that it rehearses."""
 
-    part: Pass
+    part: Pass | DeviceBatch
+    """It is in the host's memory."""
     rehearsed: list[Conversation]
     """The predictions of these are the last that get logits, in this order. The mask keeps only the trained ones."""
 
@@ -73,13 +75,13 @@ class Sequences(NamedTuple):
     @property
     def trained_predictions(self) -> int:
         """The number of predictions that count in the trained sequences."""
-        return int(_mask_of(self.batch)[_is_trained(self.rehearsed)].sum())
+        return int(mask_of(self.batch)[_is_trained(self.rehearsed)].sum())
 
     def joined(self, other: Sequences) -> Sequences:
         """Return these sequences and then the others, which may be packed only if these have positions."""
         mine, theirs = self.batch, other.batch
         tokens = np.concatenate([mine.tokens, theirs.tokens])
-        mask = np.concatenate([_mask_of(mine), _mask_of(theirs)])
+        mask = np.concatenate([mask_of(mine), mask_of(theirs)])
         positions = None
         if mine.positions is not None and theirs.positions is not None:
             positions = np.concatenate([mine.positions, theirs.positions])
@@ -103,7 +105,7 @@ class Sequences(NamedTuple):
 def conversations_of(rows: Batch) -> list[Conversation]:
     """Return the conversation in each sequence, unless none of its predictions counts."""
     found = []
-    for tokens, mask in zip(rows.tokens, _mask_of(rows), strict=True):
+    for tokens, mask in zip(rows.tokens, mask_of(rows), strict=True):
         if mask.any():
             length = mask.nonzero()[0][-1] + 1
             found.append(Conversation(tuple(tokens[: length + 1].tolist()), tuple(mask[:length].tolist())))
@@ -127,18 +129,24 @@ def _mixed(part: Pass, contents: list[list[Conversation]]) -> MixedPass:
     rehearsed = list(chain.from_iterable(contents))
     if not rehearsed:
         return MixedPass(part, [])
-    mask = _mask_of(part.batch)
+    mask = mask_of(part.batch)
     trained = mask & _is_trained(contents)[:, None]
-    first = scored_tokens(trained)
-    if first is None:
-        first = np.arange(mask.size)
-    scored = np.concatenate([first, np.flatnonzero(mask & ~trained)])
+    scored = scored_with_rehearsed(trained, mask & ~trained)
     return MixedPass(Pass(Batch(part.batch.tokens, trained, part.batch.positions), scored), rehearsed)
+
+
+def scored_with_rehearsed(trained: NDArray[np.bool_], rehearsed: NDArray[np.bool_]) -> NDArray[np.int64] | None:
+    """Return :func:`.passes.trimming.scored_tokens` of the trained predictions, and then the rehearsed ones."""
+    first = scored_tokens(trained)
+    if not rehearsed.any():
+        return first
+    return np.concatenate([np.arange(trained.size) if first is None else first, np.flatnonzero(rehearsed)])
 
 
 def _is_trained(contents: list[list[Conversation]]) -> NDArray[np.bool_]:
     return np.array([not content for content in contents])
 
 
-def _mask_of(batch: Batch) -> NDArray[np.bool_]:
+def mask_of(batch: Batch) -> NDArray[np.bool_]:
+    """Return which predictions count, also if all do."""
     return np.ones(batch.targets.shape, np.bool_) if batch.mask is None else batch.mask

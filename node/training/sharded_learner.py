@@ -20,7 +20,6 @@ from atoll.node.data.samples import PADDING, Batch, Rehearsed, Samples
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, InnerConfig
 from atoll.node.models.device_batch import DeviceBatch
-from atoll.node.models.loss import mixed_losses, next_token_loss
 from atoll.node.models.network import Network
 from atoll.node.models.spec import ModelSpec
 from atoll.node.sizing.device import Fit
@@ -32,9 +31,10 @@ from .collectives import Ranks
 from .device_model import is_retryable, move_weights
 from .evaluate import predictions
 from .fallbacks import OVERFLOWS, Fallbacks
-from .learner import Learner
+from .learner import DevicePass, Learner
+from .passes.packing import Packer
 from .passes.trial_passes import TrialPass
-from .rehearsal import Sequences
+from .rehearsal import MixedPass, Sequences
 from .sharded_optim import ShardedOptimizer
 from .sharding import ShardedNetwork
 
@@ -47,7 +47,6 @@ LOADING_BYTES = 6
 class _Step(msgspec.Struct, tag=True):
     outer_step: int
     steps: int
-    micro_batch: int
     listens: bool
     """Whether other orders may arrive between the parts of the step."""
 
@@ -151,8 +150,6 @@ class ShardedLearner(Learner):
     The other arguments are those of :class:`.learner.Learner`.
     """
 
-    _may_grow = False  # A trial that runs out of memory would restart every rank.
-
     def __init__(
         self,
         ranks: Ranks,
@@ -233,8 +230,9 @@ class ShardedLearner(Learner):
         self._sharded.take_gradients()
         return loss
 
-    def _abandon_trial(self, error: Exception) -> None:
-        raise error  # The other ranks may be waiting inside that pass.
+    def _economise(self) -> bool:
+        # The other ranks may be waiting inside the pass, so the world has to be started again.
+        raise RuntimeError(f"{self.device} ran out of memory in a trial pass with {self.settings}")
 
     def follow(self) -> None:
         """On a rank other than rank 0, carry out the orders of rank 0. This never returns."""
@@ -257,7 +255,6 @@ class ShardedLearner(Learner):
             elif isinstance(order, _Transfer):
                 self.restore_optimizer(iter(()))
             else:
-                self._at_once.size = order.micro_batch
                 between = self._obey if order.listens else None
                 with contextlib.suppress(_Dropped):
                     super().step(np.zeros(0, np.int64), order.outer_step, order.steps, between)
@@ -329,8 +326,15 @@ class ShardedLearner(Learner):
                 move_weights(mine, given, 0, len(mine))
 
     def step(
-        self, units: NDArray[np.int64], outer_step: int, steps: int, between: Callable[[], None] | None = None
+        self,
+        units: NDArray[np.int64],
+        outer_step: int,
+        steps: int,
+        between: Callable[[], None] | None = None,
+        upcoming: NDArray[np.int64] | None = None,
     ) -> float:
+        """See :meth:`.learner.Learner.step`. The ranks read their batch together, so none is prepared early."""
+
         def pause() -> None:
             assert between is not None
             try:
@@ -342,17 +346,15 @@ class ShardedLearner(Learner):
                 raise
             self._order(_Proceed(False))
 
-        self._order(_Step(outer_step, steps, self.micro_batch, between is not None))
+        self._order(_Step(outer_step, steps, between is not None))
         return super().step(units, outer_step, steps, pause if between is not None else None)
 
-    def _gradient(self, batch: Batch, between: Callable[[], None] | None) -> tuple[float, float]:
+    def _gradient(
+        self, batch: Batch, between: Callable[[], None] | None, upcoming: NDArray[np.int64] | None = None
+    ) -> tuple[float, float]:
         total = predictions(batch)
         try:
-            groups = [self._share(group) for group in self._groups(batch, between)]
-            # FSDP2 takes the plain mean of the ranks' gradients.
-            self._sharded.weight = self.ranks.size * groups[0].trained_predictions / max(total, 1)
-            weight = 0.0 if batch.rehearsed is None else self.ranks.size * batch.rehearsed.weight
-            loss, norm = self._accumulate(groups, weight, between)
+            loss, norm = super()._gradient(batch, between)
         except RuntimeError as error:
             if not is_retryable(error):
                 raise
@@ -364,14 +366,22 @@ class ShardedLearner(Learner):
         loss = self.ranks.add_up(loss if self._sharded.weight else 0.0) / self.ranks.size
         return loss if total else math.nan, norm
 
-    def _loss(self, batch: DeviceBatch, reduction: str) -> torch.Tensor:
-        sharded = self._sharded
-        return sharded.gathered(next_token_loss, sharded.network, batch, reduction) * sharded.weight
+    def _groups(self, batch: Batch, between: Callable[[], None] | None) -> list[Sequences]:
+        groups = [self._share(group) for group in super()._groups(batch, between)]
+        # FSDP2 takes the plain mean of the ranks' gradients.
+        self._sharded.weight = self.ranks.size * groups[0].trained_predictions / max(predictions(batch), 1)
+        return groups
 
-    def _mixed_losses(self, batch: DeviceBatch, base_states: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        sharded = self._sharded
-        trained, rehearsed = sharded.gathered(mixed_losses, sharded.network, batch, base_states)
-        return trained * sharded.weight, rehearsed
+    def _passes(self, sequences: Sequences, packer: Packer | None) -> list[MixedPass]:
+        passes = super()._passes(sequences, packer)
+        if packer is None:
+            return passes
+        lacking = int(max(self.ranks.collect(len(passes)))) - len(passes)  # All ranks take part in every pass.
+        return passes + [packer.filled(packer.shapes[0], [])] * lacking
+
+    def _losses(self, part: DevicePass, reduction: str) -> tuple[torch.Tensor, torch.Tensor | None]:
+        trained, rehearsed = self._sharded.gathered(super()._losses, part, reduction)
+        return trained * self._sharded.weight, None if rehearsed is None else rehearsed * self.ranks.size
 
     def _base_states(self, batch: DeviceBatch) -> torch.Tensor:
         """Every rank computes the states of all conversations, because any of them may become its share."""
@@ -395,10 +405,6 @@ class ShardedLearner(Learner):
         if mine.positions is not None:
             mine.positions[-1] = PADDING
         return Sequences(Batch(mine.tokens, mask, mine.positions), lengths, [*rehearsed[:-1], []])
-
-    def _uninterrupted(self, context: int) -> int:
-        # The fixed cost alone may exceed the time for a pass, and then smaller passes would be hardly any shorter.
-        return int(min(self.ranks.collect(max(super()._uninterrupted(context), self._efficient_size()))))
 
     def _forget(self) -> None:
         self._sharded.take_gradients()

@@ -49,16 +49,25 @@ def product_speed(device: torch.device, dtype: torch.dtype) -> float:
 
 
 def _pass_seconds(inputs: torch.Tensor, weights: torch.Tensor) -> float:
+    if not inputs.is_cuda:
+        began = time.perf_counter()
+        float(_multiply(inputs, weights)[0, 0])  # This waits for an Apple GPU.
+        return time.perf_counter() - began
     start = torch.cuda.Event(enable_timing=True)
     end = torch.cuda.Event(enable_timing=True)
     stream = torch.cuda.current_stream(inputs.device)
     start.record(stream)
-    # Each arrangement of the operands has kernels of its own, and only some of them may be slow.
-    for left, right in ((inputs, weights.T), (inputs, weights), (inputs.T, weights)):
-        torch.mm(left, right)
+    _multiply(inputs, weights)
     end.record(stream)
     end.synchronize()
     return max(start.elapsed_time(end) / 1000, 1e-6)
+
+
+def _multiply(inputs: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
+    # Each arrangement of the operands has kernels of its own, and only some of them may be slow.
+    for left, right in ((inputs, weights.T), (inputs, weights), (inputs.T, weights)):
+        product = torch.mm(left, right)
+    return product
 
 
 def block_speeds(width: int, dtypes: Iterable[torch.dtype]) -> dict[torch.dtype, float]:

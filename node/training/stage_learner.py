@@ -38,7 +38,7 @@ from atoll.protocol.rules.stages import StepShape
 
 from .device_model import DeviceModel, lengths_of_passes
 from .fitting import fit_with_options
-from .options import DeviceOptions
+from .options import DeviceOptions, Preparation
 from .passes.trial_passes import TrialPass, trial_passes
 from .passes.trimming import covering_lengths, has_several_examples, scored_tokens
 from .schedule import progress_of_run
@@ -70,6 +70,7 @@ class StageLearner(DeviceModel):
         progress: Returns the run's progress from 0 to 1, given the outer steps and the inner steps since the last.
         samples: The run's samples, which only the first stage reads.
         recompute: Whether to keep only the input of a micro-batch even if ``fit`` has room for its activations.
+        steps: The inner steps of the whole run, which decide whether compiling pays.
 
     The other arguments are those of :class:`.learner.Learner`.
     """
@@ -89,7 +90,8 @@ class StageLearner(DeviceModel):
         options: DeviceOptions | None = None,
         fit: Fit | None = None,
         on_notice: Callable[[str], None] = lambda _: None,
-        on_compile: Callable[[], None] = lambda: None,
+        on_prepare: Callable[[Preparation], None] = lambda _: None,
+        steps: int = 0,
     ) -> None:
         options = options or DeviceOptions()
         with_fixed_batch = msgspec.structs.replace(options, is_batch_variable=False)
@@ -109,7 +111,7 @@ class StageLearner(DeviceModel):
         self._losses: list[Tensor] = []
         self._reached: set[int] = set()
         """The ids of the parameters whose gradients include the micro-batch of the current backward pass."""
-        super().__init__(spec, inner, host, device, fit, options, on_notice, on_compile=on_compile)
+        super().__init__(spec, inner, host, device, fit, options, on_notice, on_prepare, steps)
         reach = self._reached.add  # A hook that refers to its parameter would keep it alive for ever.
         for parameter in self.optimizer.parameters:
             parameter.register_post_accumulate_grad_hook(lambda p: reach(id(p)))  # type: ignore[no-untyped-call]

@@ -36,6 +36,7 @@ def measure(
     from atoll.node.runtime.checks.preflight import prepare_kernels
     from atoll.node.runtime.session import data_of
     from atoll.node.training.learner import Learner
+    from atoll.node.training.options import DeviceOptions
     from atoll.protocol.rules.manifest import Manifest
 
     manifest = Manifest.load(path)
@@ -44,7 +45,17 @@ def measure(
     inner = InnerConfig.from_table(manifest.inner)
     spec = spec_of(model)
     samples, host = open_samples(config, spec), spec.initial()
-    learner = Learner(model, inner, manifest.round.inner_steps, manifest.budget.rounds, samples, host, device=device)
+    learner = Learner(
+        model,
+        inner,
+        manifest.round.inner_steps,
+        manifest.budget.rounds,
+        samples,
+        host,
+        device=device,
+        has_examples=config.packing is not None,
+        options=DeviceOptions(has_fixed_shapes=True),
+    )
     units = np.arange(inner.batch, dtype=np.int64)
     warming_up = time.monotonic()
     for step in range(3):

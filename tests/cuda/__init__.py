@@ -37,13 +37,6 @@ def why_unavailable() -> str:
     return "" if _compiler() else "the simulated CUDA device needs a C++ compiler"
 
 
-def why_uncompilable(capability: tuple[int, int], is_amd: bool) -> str:
-    """Return why torch cannot compile for a sound card, or an empty string."""
-    if is_amd or capability >= (7, 0):
-        return ""
-    return f"Triton needs compute capability 7.0, and this card has {capability[0]}.{capability[1]}; it trains eagerly"
-
-
 def guard() -> Path:
     """Return the compiled guard, which is built once for each version of torch."""
     source, torch = HERE / "guard.cpp", _torch_folder()

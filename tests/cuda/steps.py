@@ -3,7 +3,6 @@
 import contextlib
 import json
 from dataclasses import replace
-from types import SimpleNamespace
 from unittest import mock
 
 import numpy as np
@@ -16,7 +15,6 @@ from atoll.node.models.config import InnerConfig, ModelConfig, read_model_table
 from atoll.node.models.huggingface import hf_loading
 from atoll.node.sizing.device import device_memory
 from atoll.node.sizing.shape import ModelShape
-from atoll.node.training import learner as learner_module
 from atoll.node.training.fitting import fit_device
 from atoll.node.training.learner import Learner
 from atoll.node.training.stage_learner import StageLearner
@@ -28,8 +26,6 @@ from .card import card
 
 CUDA = torch.device("cuda:0")
 TEXT = np.frombuffer(b"the quick brown fox jumps over the lazy dog. " * 4000, np.uint8)
-SPEED = 150e12
-"""The operations per second from which the learner's clock is calculated."""
 QWEN = {
     "model_type": "qwen2", "hidden_size": 896, "intermediate_size": 4864, "num_hidden_layers": 24,
     "num_attention_heads": 14, "num_key_value_heads": 2, "vocab_size": 151_936, "max_position_embeddings": 32_768,
@@ -83,14 +79,8 @@ def new_learner(model, inner, on_notice=lambda _: None, **changes):
 
 
 def learner_step(learner):
-    """Return a function that takes a step as a node does, which may be interrupted, by a calculated clock."""
-
-    def step():
-        clock = SimpleNamespace(monotonic=lambda: card.work.flops.total() / SPEED)
-        with mock.patch.object(learner_module, "time", clock):
-            return learner.step(np.arange(learner.inner.batch), 0, 50, lambda: None)
-
-    return step
+    """Return a function that takes a step as a node does, which may be interrupted."""
+    return lambda: learner.step(np.arange(learner.inner.batch), 0, 50, lambda: None)
 
 
 def plain_step(model, inner):
@@ -180,7 +170,7 @@ def stage_step(stage):
 
 
 def counted(step):
-    """Return the work of a step after the first, which allocates state and is split by a pessimistic guess."""
+    """Return the work of a step after the first, which allocates state."""
     step()
     work = card.measure()
     step()

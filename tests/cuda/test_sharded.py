@@ -3,7 +3,6 @@
 import contextlib
 from collections import Counter
 from dataclasses import replace
-from types import SimpleNamespace
 from unittest import mock
 
 import numpy as np
@@ -17,7 +16,6 @@ from atoll.node.api.world import World
 from atoll.node.data.samples import ArraySamples
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, ModelConfig
-from atoll.node.training import learner as learner_module
 from atoll.node.training.collectives import Ranks
 from atoll.node.training.fallbacks import TOO_LARGE_IN_FLOAT32, Fallbacks
 from atoll.node.training.fitting import fit_device
@@ -148,27 +146,15 @@ def test_ranks_that_fit_only_in_float16_name_the_overflow(fallbacks, has_room, i
     inner, spec = InnerConfig(optimizer="adamw", batch=SIZE), spec_of(MODEL)
     samples, fit = ArraySamples(TEXT, TEXT[:0], MODEL.context, 0), fit_device(spec, inner, CUDA, shards=SIZE)
     fit = fit if has_room else replace(fit, capacity=1)
-    with fake_world(), mock.patch.object(ShardedLearner, "_loss", side_effect=torch.OutOfMemoryError("out of memory")):
+    with (
+        fake_world(),
+        mock.patch.object(ShardedLearner, "_losses", side_effect=torch.OutOfMemoryError("out of memory")),
+    ):
         ranks = Ranks(None, 0, SIZE, CUDA, 0, SIZE)
         learner = ShardedLearner(ranks, MODEL, inner, 9, 1, samples, spec.initial(), fit=fit, fallbacks=fallbacks)
         with pytest.raises(ResourceError if is_final else RuntimeError, match="memory") as caught:
             learner.step(np.arange(SIZE), 0, 1)
     assert (TOO_LARGE_IN_FLOAT32 in str(caught.value)) == is_final
-
-
-@pytest.mark.long
-def test_the_passes_grow_even_if_gathering_the_weights_takes_longer_than_a_pass_may():
-    with fake_world() as moved:
-        learner, passes = sharded_learner("adamw"), []
-        each = 4 * len(learner.host)
-        learner._pace = 100.0
-        clock = SimpleNamespace(monotonic=lambda: 8 * moved["nccl", "reduce_scatter_single"] / each)
-        with mock.patch.object(learner_module, "time", clock):
-            for step in range(4):
-                moved.clear()
-                learner.step(np.arange(4 * SIZE), 0, step, lambda: None)
-                passes.append(moved["nccl", "reduce_scatter_single"] // each)
-    assert passes == [4, 4, 2, 1], passes
 
 
 @pytest.mark.parametrize("rank", [0, 3])

@@ -224,7 +224,6 @@ def test_the_benchmark_measures_the_memory_of_the_card():
     order = benchmark._Order("cuda:0", "10m", 16, "muon", False, DeviceOptions(), 1, 0.0)
     with (
         mock.patch("atoll.node.training.device._fails", return_value=""),  # The card cannot compute the test step.
-        mock.patch.object(Learner, "_uninterrupted", return_value=8),  # It is too slow for a batch in one pass.
     ):
         found = benchmark._measure(order)
     assert found.settings == "bfloat16, micro-batch 16"

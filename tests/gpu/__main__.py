@@ -41,6 +41,7 @@ OWN = "tests/gpu/checks.py::test_"
 CHECKS = (
     Check("Loss against the CPU", f"{OWN}first_step {OWN}loss {OWN}frugal_settings"),
     Check("Trimmed passes", f"{OWN}trimmed_passes"),
+    Check("Packing and CUDA graphs", f"{OWN}fast_paths[preset-captured] {OWN}fast_paths[lora-captured]"),
     Check("Fastest precision", f"{OWN}precision"),
     Check("Encoders", f"{OWN}encoders"),
     Check("Calculated memory", f"{OWN}memory"),
@@ -49,8 +50,8 @@ CHECKS = (
     Check("Two nodes", "tests/real/trainers/test_simulated_cuda.py::test_a_float16_card_and_a_cpu_train_adapters"),
     Check("Pause", "tests/real/test_pause.py::test_a_paused_node_hands_in_its_work_and_comes_back[card]"),
     Check("Two ranks", f"{OWN}two_ranks", cards=2, can_simulate=False),
-    Check("Compiled preset", f"{OWN}compiled[preset]", can_simulate=False, seconds=450.0),
-    Check("Compiled LoRA", f"{OWN}compiled[lora]", can_simulate=False, seconds=450.0),
+    Check("Compiled preset", f"{OWN}fast_paths[preset-compiled]", can_simulate=False, seconds=450.0),
+    Check("Compiled LoRA", f"{OWN}fast_paths[lora-compiled]", can_simulate=False, seconds=450.0),
 )
 
 

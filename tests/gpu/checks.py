@@ -15,11 +15,11 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, ModelConfig
 from atoll.node.runtime.checks import benchmark
 from atoll.node.runtime.checks.arrangement import link_finding
-from atoll.node.training import device, device_model, speed
+from atoll.node.training import device, speed
 from atoll.node.training.fitting import fit_device, has_8bit_state
 from atoll.node.training.learner import Learner
 from atoll.node.training.options import DeviceOptions
-from atoll.node.training.passes import agreement, background
+from atoll.node.training.passes import agreement
 from atoll.node.training.passes.trial_passes import TRIAL_SCALE
 from atoll.protocol.codecs import DENSER
 from tests import cuda
@@ -51,7 +51,7 @@ def gradient_of(learner, sequences):
     if learner.loss_scale is not None:  # The usual one may overflow, after which a step is repeated.
         learner.loss_scale.value = scale = TRIAL_SCALE
     batch = learner.samples.batch(np.arange(sequences))
-    loss, _ = learner._frugally(lambda: learner._whole_gradient(batch, None))
+    loss, _ = learner._frugally(lambda: learner._gradient(batch, None))
     outcome = agreement.Outcome.of(torch.tensor(loss), learner.model.named.values())
     learner._forget()
     return outcome.gradient / scale
@@ -97,22 +97,18 @@ def test_trimmed_passes(note):
     assert gradient_error < MAX_GRADIENT_ERROR
 
 
+@pytest.mark.parametrize("is_compiled", [False, True], ids=["captured", "compiled"])
 @pytest.mark.parametrize("kind", ["preset", "lora"])
-def test_compiled(kind, tmp_path, monkeypatch, note):
-    if cuda.is_real():
-        why = cuda.why_uncompilable(torch.cuda.get_device_capability(CUDA), is_amd=bool(torch.version.hip))
-        if why:
-            pytest.skip(why)
+def test_fast_paths(kind, is_compiled, tmp_path, monkeypatch, note):
     monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    monkeypatch.setattr("atoll.node.training.passes.background.LEAST_SPEEDUP", 0.0)  # A slow result is reported too.
     model = ModelConfig.from_table({"architecture": "qwen3", "preset": "150m"})
     place, samples = CUDA, np.tile(TEXT, 30)
     if not cuda.is_real():
-        place, model = CPU, selftest.SMALL
-        monkeypatch.setattr(device_model, "SELF_COMPILING", ("cpu",))
+        model = selftest.SMALL
+    if is_compiled and not cuda.is_real():
+        place = CPU
         compile_with(monkeypatch, "eager")
-        monkeypatch.setattr(background.BackgroundTrial, "_fill_cache", lambda *_: ())  # That backend has no cache.
     if kind == "lora":
         model = pinned(tiny_models.write_model(tmp_path / "model"), lora_rank=8, context=64)
         samples = ChatSamples(CHATS, 64)
@@ -128,14 +124,11 @@ def test_compiled(kind, tmp_path, monkeypatch, note):
         device=place,
         apart=True,
         fit=fit,
-        options=DeviceOptions(compile=None),
+        options=DeviceOptions(compile=is_compiled, has_fixed_shapes=True),
         on_notice=said.append,
     )
     learner.load()
-    objection = background.BackgroundTrial(learner).finish().objection
-    if objection.endswith(background.AT_THE_START):  # Too little memory is no fault.
-        pytest.skip(objection)
-    assert learner.blocks.is_compiled, said
+    assert (said, learner.blocks.is_compiled, learner.is_replayed) == ([], is_compiled, place == CUDA)
     sizes = 16, 7, 4, 2, 1
 
     def losses():
@@ -146,10 +139,11 @@ def test_compiled(kind, tmp_path, monkeypatch, note):
     compiled = losses()
     gradients = [gradient_of(learner, size) for size in sizes]
     misses = learner.blocks.misses
-    learner.blocks.discard_compiled()
+    learner._train_plainly()
     error = np.abs(np.divide(compiled, losses()) - 1).max()
     gradient_error = largest_error(gradients, [gradient_of(learner, size) for size in sizes])
-    note(f"{learner.settings}: {learner.speedup} times as fast, {misses} uncompiled calls")
+    if is_compiled:
+        note(f"{learner.settings}: {learner.speedup} times as fast, {misses} uncompiled calls")
     note(f"loss off by {error:.1e} and gradient by {gradient_error:.1e}")
     assert misses == 0
     assert error < 0.03
@@ -184,7 +178,6 @@ def test_memory(optimizer, checkpointing, note):
 
             card.replace(has_values=False)
             stack.enter_context(mock.patch.object(device, "_fails", return_value=""))
-            stack.enter_context(mock.patch.object(Learner, "_uninterrupted", return_value=16))
         found = benchmark._measure(order)
     sizes = (found.tensors, found.predicted_tensors, found.memory, found.predicted_memory)
     used = "tensors {:.2f} GB ({:.2f} calculated), all {:.2f} GB ({:.2f})".format(*(size / 1e9 for size in sizes))

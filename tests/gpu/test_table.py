@@ -33,18 +33,6 @@ def test_a_refused_sleep_lock_fails_no_check_that_expects_no_warning():
     assert Process.all(SimpleNamespace(poll=lambda: warnings), "warning") == warnings[1:]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["preset", "lora"])
-def test_a_card_that_is_too_old_for_triton_skips_the_compiled_rows(kind, tmp_path, monkeypatch):
-    from . import checks
-
-    monkeypatch.setenv(cuda.REAL, "1")
-    monkeypatch.setattr("torch.cuda.get_device_capability", lambda device: (6, 1))
-    with pytest.raises(pytest.skip.Exception, match=r"needs compute capability 7\.0, and this card has 6\.1"):
-        checks.test_compiled(kind, tmp_path, monkeypatch, print)
-    assert not cuda.why_uncompilable((7, 0), is_amd=False)
-
-
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "result", "words"),

@@ -1,11 +1,10 @@
 """The checks of ``make test-null-gpu``. Models have their real widths, but few layers."""
 
 import json
-import math
 import os
 import subprocess
 import sys
-import time
+from dataclasses import replace
 from unittest import mock
 
 import numpy as np
@@ -13,12 +12,12 @@ import pytest
 import torch
 
 from atoll.node.islands.encoding import codecs_torch, selftest
+from atoll.node.models.transformer import SwiGLU
 from atoll.node.runtime.checks import benchmark
 from atoll.node.sizing import shape
 from atoll.node.training import device
-from atoll.node.training.fitting import cap_allocator
+from atoll.node.training.fitting import cap_allocator, fit_device
 from atoll.node.training.options import DeviceOptions
-from atoll.node.training.passes import background, compiler_process
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.codecs import DENSER
 from tests.cuda.steps import CUDA, new_stage, predicted, stage_step
@@ -26,7 +25,7 @@ from tests.support import tiny_models
 
 from ..real import harness
 from ..unit.node.training.learners import pinned
-from . import steps
+from . import launches, steps
 
 FLASH, EFFICIENT = "flash_fwd", "fmha_cutlassF"
 UNMASKED = FLASH if torch.cuda.get_device_capability() >= (8, 0) else EFFICIENT
@@ -36,19 +35,15 @@ import os, sys
 if "atoll.node.islands.trainer.child" in sys.orig_argv:
     os.environ["XDG_STATE_HOME"] = {home!r}
     from atoll.node.training import device
-    from atoll.node.training.passes import background, compiler_process
-    compiler_process.NICENESS = 0
     device.difference_from_cpu = lambda _: ""
-    background.LEAST_SPEEDUP = 0.0
 """
-"""Makes a trainer ignore the values and the times, which this card lacks."""
+"""Makes a trainer ignore the values, which this card lacks."""
 
 
 @pytest.fixture(autouse=True)
 def card(tmp_path, monkeypatch):
     monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    monkeypatch.setattr(compiler_process, "NICENESS", 0)  # The checks only wait for it.
     device.forget_devices()
     with steps.without_values():
         yield
@@ -63,7 +58,8 @@ def trusted(monkeypatch):
 
 def model_of(kind, folder, layers=LAYERS, **table):
     if kind == "qlora":  # Quantizing needs files with weights.
-        return pinned(tiny_models.write_model(folder / "model", layers=layers), lora_rank=8, base_dtype="nf4")
+        tiny = tiny_models.write_model(folder / "model", layers=layers)
+        return pinned(tiny, lora_rank=8, base_dtype="nf4", context=64)
     if kind == "lora":
         table["lora_rank"] = 16
     return steps.model_named("150m" if kind == "preset" else "smollm2-135m", folder, layers, **table)
@@ -103,20 +99,16 @@ def test_a_whole_node_refuses_the_card(swarm):
     assert not node.all("commit", took_part=True)
 
 
-def test_a_whole_node_that_trusts_the_card_commits_rounds_until_it_is_compiled(swarm, tmp_path, monkeypatch):
+def test_a_whole_node_that_trusts_the_card_is_compiled_and_commits_rounds(swarm, tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text(TRUSTING_TRAINER.format(home=str(tmp_path / "home")))
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     node = swarm.start("node", "--device", "cuda")
-    began = node.wait_for("compiling", background=True)
-    node.wait("a verdict", lambda: node.all("compiled") or "without compiling" in str(node.all("warning")), 1200)
-    assert node.all("compiled"), node.all("warning")
-    node.next("commit", took_part=True)
-    commits = [commit["t"] for commit in node.all("commit", took_part=True) if commit["t"] > began["t"]]
-    print(f"{len(commits)} rounds in {commits[-1] - began['t']:.0f} s; the longest took {max(np.diff(commits)):.1f} s")
-    assert len(commits) > 5
-    assert [(trainer["device"], trainer["compiled"]) for trainer in node.all("trainer")] == [("cuda:0", False)]
+    node.wait_for("trainer", 1200)
+    node.wait_for("commit", took_part=True)
+    assert [len(node.all(name)) for name in ("capturing", "compiling", "compiled")] == [1, 1, 1]
+    assert [(trainer["graphs"], trainer["compiled"]) for trainer in node.all("trainer")] == [(True, True)]
+    assert "training without" not in str(node.all("warning"))
     assert "uncompiled" not in str(node.all("warning"))
-    assert "training.passes" not in str(node.below())
 
 
 def test_every_part_of_the_self_test_runs_and_finds_wrong_values(trusted):
@@ -203,47 +195,62 @@ def stage_of(kind, index, folder, **more):
         return new_stage(model_of(kind, folder, cuts="1", **table), index, 2, **more)
 
 
-def test_a_step_recovers_from_a_full_card(tmp_path):
-    learner = steps.new_learner(model_of("preset", tmp_path), 8)
+@pytest.mark.parametrize("is_fixed", [False, True])
+def test_a_step_recovers_from_a_full_card(is_fixed, tmp_path):
+    learner = steps.new_learner(model_of("preset", tmp_path), 8, is_fixed=is_fixed)
     needed = steps.counted(steps.step_of(learner)).tensors
     torch.cuda.empty_cache()
     torch.cuda.set_per_process_memory_fraction(0.7 * needed / torch.cuda.mem_get_info()[1])
     steps.step_of(learner)()
-    assert learner.micro_batch < 8
+    assert (learner.micro_batch < 8, learner.is_replayed) == (True, is_fixed)
 
 
-@pytest.fixture
-def untimed():
-    with steps.without_times():
-        yield
+@pytest.mark.parametrize("is_checkpointed", [False, True], ids=["kept", "checkpointed"])
+@pytest.mark.parametrize(("kind", "is_packed"), [("preset", False), ("preset", True), ("lora", True), ("qlora", True)])
+def test_a_pass_is_two_graphs_with_fused_attention(kind, is_packed, is_checkpointed, tmp_path):
+    said = []
+    model = model_of(kind, tmp_path, 8)
+    with mock.patch.object(steps, "fit_device", checkpointing if is_checkpointed else steps.fit_device):
+        learner = steps.new_learner(model, 4, is_fixed=True, is_packed=is_packed, on_notice=said.append)
+    at_the_start = launches()
+    work = steps.counted(steps.step_of(learner))
+    assert (said, work.launches("cudaGraphLaunch")) == ([], 2)
+    assert learner.packer.is_varlen == (is_packed and UNMASKED == FLASH)
+    assert any(UNMASKED in name for name in at_the_start)
+    assert work.launches() < 100, work.kernels
+    assert work.reserved <= 1.1 * learner.fit.memory.total
+
+
+def checkpointing(*arguments, **options):
+    fit = fit_device(*arguments, **options)
+    settings = replace(fit.settings, checkpointing=True)
+    return replace(fit, settings=settings)
+
+
+def test_a_wait_for_the_card_fails_a_capture(tmp_path, monkeypatch):
+    said = []
+    forward = SwiGLU.forward
+    monkeypatch.setattr(SwiGLU, "forward", lambda module, x: forward(module, x) * float(x.float().sum().detach()))
+    learner = steps.new_learner(model_of("preset", tmp_path), 2, is_fixed=True, on_notice=said.append)
+    assert ["without CUDA graphs" in line and "capturing" in line for line in said] == [True], said
+    assert not steps.counted(steps.step_of(learner)).launches("cudaGraphLaunch")
 
 
 @pytest.mark.parametrize(
-    ("kind", "batch", "is_packed"), [("preset", 14, False), ("full", 3, False), ("lora", 3, True), ("qlora", 3, False)]
+    ("kind", "batch", "is_packed"), [("preset", 14, False), ("full", 3, False), ("lora", 3, True), ("qlora", 3, True)]
 )
-def test_compiled_code_serves_every_pass(kind, batch, is_packed, tmp_path, untimed):
-    """The trainer has more blocks than the compiler's process, and must find all its code in the cache."""
+def test_compiled_code_serves_every_pass(kind, batch, is_packed, tmp_path):
     said = []
-    model = model_of(kind, tmp_path, 2 * LAYERS)
-    learner = steps.new_learner(model, batch, compile=None, is_packed=is_packed, on_notice=said.append)
-    trial = background.BackgroundTrial(learner)
-    counts = torch._dynamo.utils.counters
-    counts.clear()
-    pauses = []
-    while learner.awaits_trial:
-        steps.step_of(learner)()
-        time.sleep(2.0 if learner.loan else 0.0)
-        began = time.process_time()
-        trial.advance(math.inf)
-        pauses.append(time.process_time() - began)
-    print(f"{kind}: the pauses took {sum(pauses):.1f} CPU seconds, the longest {max(pauses):.1f}")
+    model = model_of(kind, tmp_path)
+    learner = steps.new_learner(model, batch, compile=True, is_fixed=True, is_packed=is_packed, on_notice=said.append)
     assert learner.blocks.is_compiled, said
-    assert counts["inductor"]["fxgraph_cache_hit"] > counts["inductor"]["fxgraph_cache_miss"] == 0
+    assert learner.is_replayed == (kind != "full" or UNMASKED == FLASH)
     steps.step_through_shapes(learner)
-    learner.blocks.checkpoint()  # A trainer takes these two measures when memory runs out.
-    learner.model.logits_at_once = 1 << 26
+    while not learner.blocks.is_checkpointed:  # A trainer takes these measures when memory runs out.
+        assert learner._economise()
+        steps.step_of(learner)()
     assert steps.counted(steps.step_of(learner)).launches("triton")
-    assert (said, learner.blocks.misses) == ([], 0)
+    assert learner.blocks.misses == 0, said
 
 
 def test_compiled_code_serves_a_stage(tmp_path):
@@ -252,7 +259,8 @@ def test_compiled_code_serves_a_stage(tmp_path):
     assert stage.blocks.misses == 0
 
 
-def test_the_benchmark_tries_compiled_code_unasked(trusted):
-    found = benchmark._measure(benchmark._Order("cuda:0", "demo", 4, "muon", False, DeviceOptions(None), 1, 0.0))
-    assert found.compile_speedup is not None, found
+def test_the_benchmark_measures_compiled_graphs_unasked(trusted):
+    options = DeviceOptions(None, has_fixed_shapes=True)
+    found = benchmark._measure(benchmark._Order("cuda:0", "demo", 4, "muon", False, options, 1, 0.0))
+    assert "CUDA graphs, compiled" in found.settings, found
     assert found.uncompiled_calls == 0

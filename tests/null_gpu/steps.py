@@ -1,8 +1,8 @@
 """Builds learners of real sizes on the null GPU and counts their steps, for checks and ``bench.step.null_gpu``."""
 
 import contextlib
+import copy
 import gc
-import os
 import time
 from collections import Counter
 from typing import NamedTuple
@@ -18,16 +18,18 @@ from atoll.node.models.huggingface import hf_loading, hf_network
 from atoll.node.training.fitting import fit_device
 from atoll.node.training.learner import Learner
 from atoll.node.training.options import DeviceOptions
-from atoll.node.training.passes import background, compiler_process
 from atoll.node.training.passes.trial_passes import TrialPass
 from tests.cuda.steps import CUDA, on_card, sized_model
 
-from . import HERE, answer_with, launches
+from . import answer_with, launches
 
 SIZES = "hidden_size", "intermediate_size", "num_hidden_layers", "num_attention_heads", "num_key_value_heads"
 LLAMAS = {
     "smollm2-135m": dict(zip(SIZES, (576, 1536, 30, 9, 3), strict=True), vocab_size=49_152),
     "llama-1b": dict(zip(SIZES, (2048, 8192, 16, 32, 8), strict=True), vocab_size=128_256),
+    "qwen3-0.6b": dict(
+        zip(SIZES, (1024, 3072, 28, 16, 8), strict=True), vocab_size=151_936, model_type="qwen3", head_dim=128
+    ),
     "qwen3-8b": dict(
         zip(SIZES, (4096, 12_288, 36, 32, 8), strict=True),
         vocab_size=151_936,
@@ -87,7 +89,7 @@ def without_values():
     hidden = hf_network.HFNetwork._hidden
 
     def load(folder, dtype=torch.float32, four_bit_on=None, **options):
-        if four_bit_on is not None or options["depth"] is not None:
+        if four_bit_on is not None:
             return load_pretrained(folder, dtype, four_bit_on, **options)
         return on_card(hf_loading.read_configuration(folder), dtype)
 
@@ -112,43 +114,32 @@ def without_values():
 @contextlib.contextmanager
 def quantizing_nothing():
     """Let a 4-bit base of any size load from memory that is never written, instead of from files."""
-    load = hf_loading.load_pretrained
-    read_configuration = hf_loading.read_configuration
+    from transformers import AutoModelForCausalLM
 
-    def load_whole_stand_in(folder, dtype=torch.float32, four_bit_on=None, **options):
-        if four_bit_on is None:
-            return load(folder, dtype, **options)
-        with (
-            mock.patch.object(hf_loading, "read_configuration", lambda folder, _: read_configuration(folder)),
-            mock.patch.object(torch, "zeros_like", torch.empty_like),
-        ):
-            return load(folder, dtype, four_bit_on, **options | {"depth": 1})
+    def from_pretrained(_, config, dtype, **options):
+        with torch.device("meta"):
+            tensors = hf_loading.from_config(copy.deepcopy(config), False).to(dtype).state_dict()
+        weights = {name: torch.empty_like(tensor, device="cpu") for name, tensor in tensors.items()}
+        kind = AutoModelForCausalLM._model_mapping[type(config)]
+        return kind.from_pretrained(None, config=config, dtype=dtype, state_dict=weights, **options)
 
-    with mock.patch.object(hf_loading, "load_pretrained", load_whole_stand_in):
+    with mock.patch.object(AutoModelForCausalLM, "from_pretrained", from_pretrained):
         yield
 
 
-@contextlib.contextmanager
-def without_times():
-    """Let a trial in the background run without pauses, and keep its code although this card cannot time it."""
-    path = os.pathsep.join(filter(None, [str(HERE.parents[1]), os.environ.get("PYTHONPATH")]))
-    with (
-        mock.patch.multiple(background, LEAST_SPEEDUP=0.0, SPACING=0.0),
-        mock.patch.multiple(compiler_process, WORKER="tests.null_gpu.shallow_copy", NICENESS=0),
-        mock.patch.dict(os.environ, PYTHONPATH=path),
-    ):
-        yield
-
-
-def new_learner(model, batch, *, compile=False, optimizer="adamw", on_notice=print, is_packed=False, **fitting):
+def new_learner(
+    model, batch, *, compile=False, is_fixed=False, optimizer="adamw", on_notice=print, has_examples=False, **fitting
+):
     gc.collect()
+    torch.cuda.empty_cache()
     spec = spec_of(model)
     inner = InnerConfig(optimizer=optimizer, batch=batch)
-    fit = fit_device(spec, inner, CUDA, is_packed=is_packed, **fitting)
-    samples = Examples(model.context, 4 if is_packed else 0)
+    fit = fit_device(spec, inner, CUDA, **fitting)
+    samples = Examples(model.context, 4 if fit.settings.is_packed else 0)
     weights = np.zeros(spec.parameters, np.float32)
-    options = DeviceOptions(compile=compile)
-    return Learner(model, inner, 100, 1, samples, weights, device=CUDA, fit=fit, options=options, on_notice=on_notice)
+    options = DeviceOptions(compile=compile, has_fixed_shapes=is_fixed)
+    more = {"fit": fit, "options": options, "on_notice": on_notice, "has_examples": has_examples}
+    return Learner(model, inner, 100, 1, samples, weights, device=CUDA, **more)
 
 
 def step_of(learner):

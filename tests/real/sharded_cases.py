@@ -87,7 +87,7 @@ def exercise(learner, host):
     learner.load()
     losses = []
     for step in range(STEPS):
-        with mock.patch.object(Learner, "_uninterrupted", return_value=1):
+        with mock.patch.object(Learner, "micro_batch", 1):
             losses.append(learner.step(np.arange(batch) + step * batch, 0, step, within if step == 2 else None))
             if step == 1:
                 exchange()

@@ -29,7 +29,7 @@ def slow_down(path: str, unit_seconds: float) -> None:
     def note(word: str, value: object = None) -> None:
         diary.write(json.dumps([time.time(), word, value]) + "\n")
 
-    def step(learner: Learner, units: Any, outer_step: int, steps: int, between: Any) -> float:
+    def step(learner: Learner, units: Any, outer_step: int, steps: int, between: Any, upcoming: Any) -> float:
         note("step")
         seconds = unit_seconds * len(units)
         # Sleeping comes first, so that an order in the middle of a step finds the weights unchanged.

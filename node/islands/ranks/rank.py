@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
     from atoll.node.data.samples import Samples
     from atoll.node.training.collectives import Ranks
+    from atoll.node.training.options import Preparation
     from atoll.node.training.sharded_learner import ShardedLearner
 
 GRACE = 3.0
@@ -58,11 +59,12 @@ def sharded_learner(
     samples: Samples | None = None,
     host: NDArray[np.float32] | None = None,
     on_notice: Callable[[str], None] = lambda _: None,
-    on_compile: Callable[[], None] = lambda: None,
+    on_prepare: Callable[[Preparation], None] = lambda _: None,
 ) -> ShardedLearner:
     """Join the world, and return this rank's part of the learner. Only rank 0 gives the last four arguments."""
     from atoll.node.models.catalog import spec_of
     from atoll.node.models.config import InnerConfig, read_model_table
+    from atoll.node.models.data_config import DataConfig
     from atoll.node.training.sharded_learner import ShardedLearner
 
     from ..shared_memory import available
@@ -83,11 +85,11 @@ def sharded_learner(
         fit=fit,
         fallbacks=rank.fallbacks,
         host_memory=available(),
-        patience=setup.patience,
         fragments=setup.fragments,
+        has_examples=DataConfig.from_table(setup.data).packing is not None,
         options=setup.options,
         on_notice=on_notice,
-        on_compile=on_compile,
+        on_prepare=on_prepare,
     )
 
 

@@ -151,7 +151,7 @@ class WorldSupervisor(Supervisor):
         has_stepped = self._memory.read().stepping > stepping
         if has_stepped:
             self._world.has_stepped = True
-        hung_at_first_step = bool(self._silence) and not has_stepped and not self._awaits_compiler
+        hung_at_first_step = bool(self._silence) and not has_stepped and self._preparing is None
         has_nccl_failed = any(sign in str(failure) for sign in NCCL_FAILURES) and not memory
         if devices[0].startswith("cuda") and size > 1 and (hung_at_first_step or has_nccl_failed):
             self._remedy = self._avoid_link()

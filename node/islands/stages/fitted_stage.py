@@ -13,6 +13,7 @@ from atoll.node.data.samples import Samples
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, read_model_table
 from atoll.node.models.staged import StagedSpec
+from atoll.node.training.options import Preparation
 from atoll.node.training.schedule import progress_of_run
 from atoll.node.training.stage_learner import StageLearner
 from atoll.protocol.rules.stages import Activations, StepShape
@@ -34,7 +35,7 @@ def stage_learner(
     has_trained: bool,
     on_notice: Callable[[str], None],
     recompute: bool = False,
-    on_compile: Callable[[], None] = lambda: None,
+    on_prepare: Callable[[Preparation], None] = lambda _: None,
 ) -> StageLearner:
     """Return the learner of the stage that ``setup`` names. This raises the errors of :func:`fit_trainer`.
 
@@ -59,5 +60,6 @@ def stage_learner(
         options=setup.options,
         fit=fit,
         on_notice=on_notice,
-        on_compile=on_compile,
+        on_prepare=on_prepare,
+        steps=setup.inner_steps * setup.rounds,
     )

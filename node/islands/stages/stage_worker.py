@@ -31,7 +31,7 @@ class StageWorker(BaseWorker):
             recompute=setup.stage.recompute,
             has_trained=self.has_trained,
             on_notice=self.notify,
-            on_compile=self.announce_compiling,
+            on_prepare=self.announce_preparing,
         )
         self.announce(self.learner)
 

@@ -21,8 +21,7 @@ from atoll.node.models.config import InnerConfig
 from atoll.node.models.data_config import DataConfig
 from atoll.node.models.tensor_specs import ONE_THREAD_BELOW
 from atoll.node.training.fallbacks import TOO_LARGE_IN_FLOAT32
-from atoll.node.training.microbatch import NEVER
-from atoll.node.training.options import COMPILE_TIMEOUT, NOT_COMPILED
+from atoll.node.training.options import COMPILE_TIMEOUT, Preparation
 from atoll.protocol.base.child_process import ChildProcess, exit_text
 from atoll.protocol.base.errors import AtollError, ResourceError, error_named
 from atoll.protocol.base.host_limits import MemoryLimit, memory_limit, thread_shortage
@@ -30,7 +29,7 @@ from atoll.protocol.base.units import human_bytes
 from atoll.protocol.rules.manifest import Manifest
 
 from ..shared_memory import SharedMemory
-from .channel import Compiling, Failed, Notice, Reading, Ready, Reply, Setup, ToChild, ToParent, TrialEnded
+from .channel import Failed, Notice, Preparing, Reading, Ready, Reply, Setup, ToChild, ToParent
 from .restarts import Restarts
 from .watchdog import CHECK_INTERVAL, CpuUsage, Observation, cpu_usage, first_limit, step_spread
 
@@ -90,9 +89,10 @@ class BaseSupervisor(ABC):
         self._batch, self._total_parameters, self._log = batch, total_parameters, log
         self._load_time = 4 * total_parameters / SLOWEST_READ if is_pretrained else 0.0
         """Seconds that a child may take to verify and load pretrained weights."""
-        self._awaits_compiler = False
-        """Whether the current child has begun to compile, and is not ready yet."""
-        self._is_compiled = False
+        self._preparing: Preparation | None = None
+        """What the current child is doing before it is ready, if that takes long."""
+        self._last_prepared: Preparation | None = None
+        """The last of those tasks whose result it trains with."""
         self._device = setup.device
         self.restarts = 0
         self.failure: AtollError | None = None
@@ -138,8 +138,8 @@ class BaseSupervisor(ABC):
 
     @property
     def is_compiling(self) -> bool:
-        """Whether a child is compiling instead of training, which may take minutes."""
-        return self._awaits_compiler and self._child is not None
+        """Whether a child is compiling or capturing its passes instead of training, which may take minutes."""
+        return self._preparing is not None and self._child is not None
 
     async def given_up(self) -> AtollError:
         """Wait until no further child will be started, and return the reason."""
@@ -287,23 +287,20 @@ class BaseSupervisor(ABC):
                 patience = START_TIMEOUT + self._load_time + text_size / SLOWEST_READ
                 if text_size >= TOLD_FROM and not self._is_listening:
                     self._log("reading", {"bytes": text_size})
-            elif isinstance(message, Compiling) and self._is_listening:
-                self._watchdog.is_compiling = True
-                self._log("compiling", {"background": True})
-            elif isinstance(message, TrialEnded):
-                self._watchdog.is_compiling = False
-                self._is_compiled = message.is_compiled
-                if message.is_compiled:
-                    self._log("compiled", {"speedup": message.speedup})
-            elif isinstance(message, Compiling):
-                kind = "compile"
+            elif isinstance(message, Preparing) and self._is_listening:
+                self._watchdog.is_capturing = True
+            elif isinstance(message, Preparing):
+                kind = self._preparing = message.task
                 text_size = 0
                 patience = COMPILE_TIMEOUT
-                self._awaits_compiler = True
-                self._log("compiling", {"background": False})
+                self._log(message.task, {"background": False} if message.task == "compiling" else {})
             elif isinstance(message, Ready):
-                self._awaits_compiler = False
-                self._is_compiled = bool(message.fitted.get("compiled"))
+                self._preparing = None
+                if message.fitted.get("compiled"):
+                    self._last_prepared = "compiling"
+                    self._log("compiled", {"speedup": message.speedup})
+                elif message.fitted.get("graphs") or message.fitted.get("varlen"):
+                    self._last_prepared = "capturing"
                 try:
                     await self._on_ready(message)
                 except ResourceError as error:
@@ -426,11 +423,12 @@ class BaseSupervisor(ABC):
         self._ended_here, self._silence, self._killed = None, {}, False
         self._remedy = ""
         self._limit = None
-        self._awaits_compiler = False
-        self._is_compiled = False
-        self._watchdog.is_compiling = False
+        self._preparing = None
+        self._last_prepared = None
         if not restarts.may_compile:
             self._change(options=replace(self.setup.options, compile=False))
+        if not restarts.may_fix_shapes:
+            self._change(options=replace(self.setup.options, has_fixed_shapes=False))
         try:
             failure, memory = await self._run_child()
         except OSError as error:
@@ -441,15 +439,13 @@ class BaseSupervisor(ABC):
         if not self._is_needed():
             self._write_off()
             return True
-        if self._awaits_compiler:
-            self._blame_compiler(failure)
+        if self._preparing is not None:  # The next child starts at once, and does without it.
+            reason = str(failure).partition("\n")[0][:300]
+            self._warn(self._blame(self._preparing, f"the trainer did not finish {self._preparing}: {reason}"))
+            restarts.delay = 0.0
             return True
-        if self._watchdog.is_compiling:
-            restarts.may_compile = False
-            self._remedy = NOT_COMPILED.format("the trainer has ended during the trial; restart the node to try again")
-        if self._is_compiled and not (memory or self._remedy) and restarts.has_just_failed(time.monotonic() - began):
-            restarts.may_compile = False
-            self._remedy = NOT_COMPILED.format("the compiled trainer has failed twice in a row")
+        if self._last_prepared and not (memory or self._remedy) and restarts.has_just_failed(time.monotonic() - began):
+            self._remedy = self._blame(self._last_prepared, "the trainer has failed twice in a row")
         if not restarts.was_ready and not (memory or self.needs_host_encoding or self._silence or self._remedy):
             self._give_up(failure)  # A restart would hit the same start-up error.
             return False
@@ -462,9 +458,6 @@ class BaseSupervisor(ABC):
             restarts.forgive()
         memory = memory and not self.needs_host_encoding
         is_shrunk = memory and self._shrink(stepping)
-        if self._killed and self._device.startswith("cpu"):
-            # A larger micro-batch would trigger the out-of-memory killer again, which may pick another program.
-            self._change(patience=NEVER)
         trained = self._memory.read().stepping
         restarts.has_trained |= trained > 0
         is_waiting = memory and not is_shrunk and restarts.has_trained
@@ -484,12 +477,13 @@ class BaseSupervisor(ABC):
             self._warn(self._describe_shortage())
         return True
 
-    def _blame_compiler(self, failure: AtollError) -> None:
-        """Have the next child start at once and train eagerly, because this one has ended while it compiled."""
-        reason = str(failure).partition("\n")[0][:300]
-        self._warn(NOT_COMPILED.format(f"the compiler did not finish: {reason}"))
-        self._restarts.may_compile = False
-        self._restarts.delay = 0.0
+    def _blame(self, task: Preparation, reason: str) -> str:
+        """Have all later children leave out a task, and return the warning."""
+        if task == "compiling":
+            self._restarts.may_compile = False
+            return f"training without compiling, because {reason}"
+        self._restarts.may_fix_shapes = False
+        return f"training without packed passes and CUDA graphs, because {reason}"
 
     def _describe_shortage(self) -> str:
         cause = f"on {self._device} any more; another program may be using it"

@@ -14,13 +14,14 @@ from atoll.protocol.base.child_process import send
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.base.process_limits import keep_freed_memory, lower_priority
 
-from .channel import Compiling, Notice, Reading, Ready, Setup
+from .channel import Notice, Preparing, Reading, Ready, Setup
 
 if TYPE_CHECKING:
     import torch
 
     from atoll.node.training.device_model import DeviceModel
     from atoll.node.training.learner import Learner
+    from atoll.node.training.options import Preparation
     from atoll.node.training.stage_learner import StageLearner
 
 NICENESS = 5
@@ -104,9 +105,9 @@ class BaseWorker:
         """Have the parent warn the user."""
         send(self.control, Notice(message))
 
-    def announce_compiling(self) -> None:
-        """Have the parent allow time for the compiler, and blame it if this child ends during the trial."""
-        send(self.control, Compiling())
+    def announce_preparing(self, task: Preparation) -> None:
+        """Have the parent allow time for a task, and blame it if this child ends before it is ready."""
+        send(self.control, Preparing(task))
 
     def announce(self, learner: DeviceModel, encodes: bool = False, note: str = "") -> None:
         """Tell the parent that this child is ready, and what it has chosen. See :class:`Ready`."""
@@ -124,6 +125,7 @@ class BaseWorker:
             encodes=encodes,
             note=note,
             pageable=pinned_memory.lock([self.memory.array], device),
+            speedup=learner.speedup,
             passed_over=unusable_gpu() if self.setup.device == "auto" and device.type == "cpu" else "",
             fitted=learner.describe(),
         )

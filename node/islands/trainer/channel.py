@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import msgspec
 
 from atoll.node.training.fallbacks import Fallbacks
-from atoll.node.training.options import DeviceOptions
+from atoll.node.training.options import DeviceOptions, Preparation
 from atoll.protocol.rules.stages import Activations, StepShape
 
 if TYPE_CHECKING:
@@ -82,8 +82,6 @@ class Setup(msgspec.Struct, tag="setup", frozen=True):
     device: str
     threads: int | None
     micro_batch: int | None
-    patience: float
-    """Seconds before the child tries to double its micro-batch."""
     coding: Coding | None = None
     """How to encode on the device, or None if the host encodes."""
     encoded: int = 0
@@ -247,15 +245,10 @@ class Reading(msgspec.Struct, tag="reading", frozen=True):
     bytes: int
 
 
-class Compiling(msgspec.Struct, tag="compiling", frozen=True):
-    """Child → parent: the model is being compiled, until :class:`Ready` or, after that, :class:`TrialEnded`."""
+class Preparing(msgspec.Struct, tag="preparing", frozen=True):
+    """Child → parent: the passes are being made fast, until :class:`Ready` or, after that, until the step ends."""
 
-
-class TrialEnded(msgspec.Struct, tag="trial_ended", frozen=True):
-    """Child → parent: the child has decided whether to adopt code that was compiled while it trained."""
-
-    is_compiled: bool
-    speedup: float | None
+    task: Preparation
 
 
 class Ready(msgspec.Struct, tag="ready", frozen=True):
@@ -272,6 +265,8 @@ class Ready(msgspec.Struct, tag="ready", frozen=True):
     """Why the child does not encode although it was asked to."""
     pageable: str = ""
     """Why the shared memory could not be page-locked for faster copies."""
+    speedup: float | None = None
+    """The speed of a compiled pass relative to an uncompiled one, if the model is compiled."""
     passed_over: str = ""
     """Why the child trains on the CPU although a GPU seems to be present."""
     fitted: dict[str, Any] = {}
@@ -378,4 +373,4 @@ class Reply(msgspec.Struct, array_like=True, frozen=True):
 Service = Encode | Read
 """The requests that the child serves in a second thread while it trains."""
 ToChild = Setup | Grant | Resize | Revoke | Freeze | Move | Resume | ApplyCommit | Hold | Place | Perform | Service
-ToParent = Reading | Compiling | TrialEnded | Ready | Notice | Frozen | Moved | Placed | Encoded | ReadResult | Failed
+ToParent = Reading | Preparing | Ready | Notice | Frozen | Moved | Placed | Encoded | ReadResult | Failed

@@ -11,6 +11,11 @@ from atoll.protocol.base.errors import ResourceError
 
 from .channel import Setup
 
+LONGEST_PASS = 6.0
+"""The most seconds that a pass may take in order to be efficient."""
+LONGEST_TIMEOUTS = 1.5
+"""The same limit in failure timeouts. A coordinator waits two of them for a member whose steps are this slow."""
+
 
 def fit_trainer(
     setup: Setup, spec: ModelSpec, device: torch.device, *, has_trained: bool, shards: int = 1, in_flight: int = 0
@@ -46,6 +51,7 @@ def fit_trainer(
             is_packed=DataConfig.from_table(setup.data).is_packed,
             precision=setup.options.precision,
             is_batch_variable=setup.options.is_batch_variable,
+            longest_pass=None if in_flight else min(LONGEST_PASS, LONGEST_TIMEOUTS * setup.options.silence),
         )
     except DoesNotFit as error:
         if has_trained:

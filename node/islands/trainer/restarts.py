@@ -37,6 +37,8 @@ class Restarts:
         """Whether a stage ran out of memory while it kept its activations."""
         self.may_compile = True
         """False once the compiler or its code is blamed for the end of a child."""
+        self.may_fix_shapes = True
+        """The same for packed passes and CUDA graphs."""
         self.watchdog = Watchdog()
         self.forgive()
 

@@ -76,7 +76,6 @@ class StepReport:
 
     def _publish(self, counters: Counters) -> None:
         counters.micro_batch = self._learner.micro_batch
-        counters.trying = self._learner.trying
         self._memory.write(counters)
 
 

@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from atoll.node.training.microbatch import FIRST_TRY, longer
 from atoll.protocol.base.errors import AtollError, ResourceError
 
 from ..shared_memory import Counters, SharedMemory
@@ -264,16 +263,10 @@ class Supervisor(BaseSupervisor):
     def _shrink(self, stepping: float) -> bool:
         """Halve the micro-batch, unless the child was down to one sequence or never began a step."""
         counters = self._memory.read()
-        began = self.setup.micro_batch or self._batch
-        size = counters.micro_batch or began
+        size = counters.micro_batch or self.setup.micro_batch or self._batch
         if size == 1 or not (counters.begun or counters.ran or counters.stepping > stepping):
             return False
-        patience = self.setup.patience
-        if counters.trying:
-            patience = longer(patience)
-        elif size > began:  # A larger micro-batch had worked.
-            patience = FIRST_TRY
-        self._change(micro_batch=size // 2, patience=patience)
+        self._change(micro_batch=size // 2)
         # The next child may die before it publishes its micro-batch size.
         counters.micro_batch = size // 2
         self._memory.write(counters)

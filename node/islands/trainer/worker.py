@@ -9,11 +9,12 @@ import queue
 import socket
 import time
 from collections import deque
+from itertools import islice
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from atoll.node.training.microbatch import out_of_memory
+from atoll.node.training.shortages import out_of_memory
 from atoll.protocol.base.child_process import send
 
 from ..ranks.rank import sharded_learner
@@ -38,7 +39,6 @@ from .channel import (
     Service,
     Setup,
     ToChild,
-    TrialEnded,
 )
 from .step_report import StepReport, resume_clock, stop_clock
 
@@ -48,9 +48,6 @@ if TYPE_CHECKING:
     from ..encoding.device_replica import DeviceReplica
     from ..shared_memory import Counters
 
-SETTLING_STEPS = 3
-"""The steps after which the step time and the settings that fit into memory are known."""
-
 
 class Worker(BaseWorker):
     """The child's state: the learner, the leased sample units, and whether training is allowed."""
@@ -59,7 +56,6 @@ class Worker(BaseWorker):
 
     def __init__(self, setup: Setup, control: socket.socket, inbox: queue.SimpleQueue[ToChild]) -> None:
         super().__init__(setup, control)
-        from atoll.node.training.passes.background import BackgroundTrial
         from atoll.node.training.schedule import rate
 
         from ..encoding.device_replica import side_stream
@@ -72,7 +68,6 @@ class Worker(BaseWorker):
         self.steps_taken = 0
         note = self._build_learner(setup)
         self.learner.token_mix = self.memory.token_mix
-        self.trial = BackgroundTrial(self.learner, self.announce_compiling)
         self.spans: deque[tuple[int, int]] = deque()
         self.leased = 0
         self.share = 0.0
@@ -101,6 +96,7 @@ class Worker(BaseWorker):
         import torch
 
         from atoll.node.models.config import InnerConfig
+        from atoll.node.models.data_config import DataConfig
         from atoll.node.training.learner import Learner
         from atoll.protocol.diloco.fragments import make_layout
 
@@ -114,7 +110,7 @@ class Worker(BaseWorker):
 
         def learner(apart: bool) -> Learner:
             if setup.rank is not None:
-                return sharded_learner(setup, place, samples, self.memory.array, self.notify, self.announce_compiling)
+                return sharded_learner(setup, place, samples, self.memory.array, self.notify, self.announce_preparing)
             return Learner(
                 spec.config,
                 InnerConfig.from_table(setup.inner),
@@ -124,13 +120,13 @@ class Worker(BaseWorker):
                 self.memory.array,
                 device=str(place),
                 micro_batch=setup.micro_batch,
-                patience=setup.patience,
                 fragments=setup.fragments,
+                has_examples=DataConfig.from_table(setup.data).packing is not None,
                 apart=apart,
                 options=setup.options,
                 fit=fit,
                 on_notice=self.notify,
-                on_compile=self.announce_compiling,
+                on_prepare=self.announce_preparing,
             )
 
         coding, note = setup.coding, ""
@@ -161,19 +157,17 @@ class Worker(BaseWorker):
         while True:
             self.handle_orders()
             self.step()
-            if self.learner.awaits_trial and self.steps_taken >= SETTLING_STEPS and self.inbox.empty():
-                self.advance_trial()
 
     def step(self) -> None:
         """Take one inner step on the next leased samples, and report it to the parent."""
         import numpy as np
 
         units = np.array(self.draw(), np.int64)
-        self.learner.grow(time.monotonic())
+        upcoming = np.array(self.upcoming(), np.int64) if self.leased >= self.batch else None
         report = StepReport(self.memory, self.learner, len(units))
         self.is_in_step = True
         try:
-            loss = self.learner.step(units, self.outer_step, report.steps_before, self.interrupt)
+            loss = self.learner.step(units, self.outer_step, report.steps_before, self.interrupt, upcoming)
         except _Dropped:
             report.cancel()
         except Exception:
@@ -188,29 +182,25 @@ class Worker(BaseWorker):
         """Return the current learning rate as a fraction of its peak."""
         return self.rate(self.learner.inner, self.learner.progress(self.outer_step, self.memory.read().steps))
 
+    def upcoming(self) -> list[int]:
+        """Return the next batch of sample units."""
+        leased = (unit for start, count in self.spans for unit in range(start, start + count))
+        return list(islice(leased, int(self.carried_fraction + (self.share or self.batch))))
+
     def draw(self) -> list[int]:
         """Remove the next batch of sample units from the lease and return it."""
-        units: list[int] = []
+        units = self.upcoming()
         # The fraction is carried over: with a share of 2.5, the steps take 2, 3, 2, 3 … units.
-        whole, self.carried_fraction = divmod(self.carried_fraction + (self.share or self.batch), 1)
-        size = int(whole)
-        while len(units) < size:
+        self.carried_fraction = (self.carried_fraction + (self.share or self.batch)) % 1
+        left = len(units)
+        while left:
             start, count = self.spans.popleft()
-            taken = min(count, size - len(units))
-            units.extend(range(start, start + taken))
+            taken = min(count, left)
+            left -= taken
             if taken < count:
                 self.spans.appendleft((start + taken, count - taken))
         self.leased -= len(units)
         return units
-
-    def advance_trial(self) -> None:
-        """Do a part of the trial of compiled code. It does not count towards the time of any step."""
-        learner = self.learner
-        counters = self.memory.read()
-        steps_left = (1 - learner.progress(self.outer_step, counters.steps)) * learner.inner_steps * learner.rounds
-        verdict = self.trial.advance(steps_left * counters.step_time)
-        if verdict is not None:
-            send(self.control, TrialEnded(learner.blocks.is_compiled, verdict.speedup))
 
     def handle_orders(self) -> None:
         """Handle all pending orders. Return when training may continue or an order has cancelled the current step."""

@@ -55,20 +55,16 @@ class HFSpec(ModelSpec):
     Args:
         config: The ``[model]`` table.
         weights: The layers of pipeline stages, which take the place of ``model.weights_hash``.
-        depth: The number of blocks of a stand-in (see :func:`..catalog.shallow_spec`). None means the real model.
     """
 
     config: HFModelConfig
 
-    def __init__(self, config: HFModelConfig, weights: Sequence[Pin] = (), *, depth: int | None = None) -> None:
+    def __init__(self, config: HFModelConfig, weights: Sequence[Pin] = ()) -> None:
         self.config, self._weights = config, weights
-        self._depth = depth
 
     @cached_property
     def description(self) -> Description:
         """The model's tensors and limits. Computing them needs the configuration but not the weights."""
-        if self._depth is not None:
-            return self.describe(self.empty_base())[0]
         path = self._description_file
         try:
             return msgspec.json.decode(path.read_bytes(), type=Description)
@@ -114,8 +110,6 @@ class HFSpec(ModelSpec):
     @cached_property
     def changed_settings(self) -> dict[str, Any]:
         """The values that the run gives to settings of the pinned ``config.json``. None of them shapes a tensor."""
-        if self._depth is not None:  # A stand-in has a vocabulary of its own.
-            return {}
         changes = model_ids(self.config)
         if self.config.any_context:
             changes["max_position_embeddings"] = max(self.config.context, self.description.max_context or 0)
@@ -144,7 +138,7 @@ class HFSpec(ModelSpec):
         from .token_rows import add_rows
 
         folder = folder_of(self.config.pins()["config"])
-        model = empty_model(folder, multimodal=bool(self.config.multimodal), depth=self._depth, changes=changes)
+        model = empty_model(folder, multimodal=bool(self.config.multimodal), changes=changes)
         return add_rows(model, self.config.token_ids("added_rows"))
 
     def pretrained(self, *arguments: Any, **options: Any) -> Any:
@@ -153,9 +147,7 @@ class HFSpec(ModelSpec):
         from .token_rows import add_rows
 
         options = {"multimodal": bool(self.config.multimodal), "dequantize": self.config.dequantize} | options
-        model = load_pretrained(
-            self.weights_folder(), *arguments, depth=self._depth, changes=self.changed_settings, **options
-        )
+        model = load_pretrained(self.weights_folder(), *arguments, changes=self.changed_settings, **options)
         return add_rows(model, self.config.token_ids("added_rows"))
 
     def _with_weights(self, params: Floats) -> tuple[Any, float]:

@@ -1,7 +1,6 @@
 """Loads Hugging Face models with transformers. Only safetensors are read, and no code from a repository runs."""
 
 import contextlib
-import copy
 import functools
 import importlib.util
 import math
@@ -20,7 +19,6 @@ from atoll.protocol.base.failed_imports import explain_failed_import
 
 from ..files import read_settings
 from ..layer_files import EMBEDDING, HEAD, Span, layer_of
-from ..spec import SHALLOW_VOCABULARY
 from .multimodal import is_multimodal
 from .token_rows import CHANGES
 
@@ -53,12 +51,10 @@ def max_context(config: Any) -> int | None:
     return next((limit for limit in limits if isinstance(limit, int) and limit > 0), None)
 
 
-def empty_model(
-    folder: Path, *, multimodal: bool = False, depth: int | None = None, changes: Mapping[str, Any] | None = None
-) -> Any:
+def empty_model(folder: Path, *, multimodal: bool = False, changes: Mapping[str, Any] | None = None) -> Any:
     """Return the model that ``folder`` configures on the ``meta`` device, which takes no memory."""
     with _loading(), torch.device("meta"):
-        return from_config(read_configuration(folder, depth, changes), multimodal)
+        return from_config(read_configuration(folder, changes), multimodal)
 
 
 def write_random_weights(
@@ -78,7 +74,6 @@ def load_pretrained(
     multimodal: bool = False,
     span: Span | None = None,
     dequantize: bool | None = None,
-    depth: int | None = None,
     changes: Mapping[str, Any] | None = None,
 ) -> Any:
     """Load the model in ``folder``.
@@ -90,7 +85,6 @@ def load_pretrained(
         multimodal: Whether the class with the towers is loaded. For some architectures, it is the only one.
         span: The pipeline stage whose layers are loaded. The others stay on the ``meta`` device.
         dequantize: The manifest's ``model.dequantize``.
-        depth: The number of blocks of a stand-in, whose weights are zero. None loads the real model.
         changes: Values that replace those of the configuration.
 
     Raises:
@@ -99,9 +93,9 @@ def load_pretrained(
     with _loading():
         from transformers import BitsAndBytesConfig
 
-        config = read_configuration(folder, depth, changes)
+        config = read_configuration(folder, changes)
         options: dict[str, Any] = {}
-        stored = {} if dequantize is False or depth is not None else stored_quantization(folder)
+        stored = {} if dequantize is False else stored_quantization(folder)
         if stored:
             check_dequantizable(stored, is_four_bit=four_bit_on is not None)
             config.quantization_config = stored | {"dequantize": True}
@@ -120,11 +114,8 @@ def load_pretrained(
         kind, left_out = _auto_class(config, multimodal), dict[str, nn.Module]()
         if span is not None:
             kind = _stage_class(kind._model_mapping[type(config)], span, left_out)
-        if depth is not None:
-            options["state_dict"] = _zero_weights(config, multimodal, dtype)
-            kind = kind._model_mapping[type(config)]
         model, report = kind.from_pretrained(
-            folder if depth is None else None,
+            folder,
             config=config,
             dtype=dtype,
             use_safetensors=True,
@@ -148,12 +139,6 @@ def load_pretrained(
         if hasattr(module, "support_avx512bf16_for_cpu"):
             module.support_avx512bf16_for_cpu = False
     return model
-
-
-def _zero_weights(config: Any, multimodal: bool, dtype: torch.dtype) -> dict[str, torch.Tensor]:
-    with torch.device("meta"):
-        tensors = from_config(copy.deepcopy(config), multimodal).to(dtype).state_dict()
-    return {name: torch.zeros_like(tensor, device="cpu") for name, tensor in tensors.items()}
 
 
 def outside_stage(module: nn.Module, span: Span, prefix: str = "") -> Iterator[str]:
@@ -257,11 +242,10 @@ def read_tokenizer(folder: Path) -> Any:
         return AutoTokenizer.from_pretrained(folder, trust_remote_code=False, local_files_only=True)
 
 
-def read_configuration(folder: Path, depth: int | None = None, changes: Mapping[str, Any] | None = None) -> Any:
+def read_configuration(folder: Path, changes: Mapping[str, Any] | None = None) -> Any:
     """Return the configuration in ``folder``, unquantized. Raises :class:`ConfigError` if it cannot be used.
 
-    With ``depth``, its language model has only so many blocks, and ``SHALLOW_VOCABULARY`` tokens. ``changes`` replace
-    the settings of those names.
+    ``changes`` replace the settings of those names.
     """
     import transformers
 
@@ -281,15 +265,6 @@ def read_configuration(folder: Path, depth: int | None = None, changes: Mapping[
         # Somebody has made the vocabulary smaller for another tokenizer. An embedding must have its padding row.
         if (getattr(part, "pad_token_id", None) or 0) >= (getattr(part, "vocab_size", None) or math.inf):
             vars(part)["pad_token_id"] = None
-    if depth is not None:
-        text = config.get_text_config()
-        for name, value in vars(text).items():
-            if "layer" in name and isinstance(value, list) and len(value) == text.num_hidden_layers:
-                del value[depth:]
-        text.num_hidden_layers = depth
-        text.vocab_size = SHALLOW_VOCABULARY
-        if getattr(text, "pad_token_id", None) is not None:  # An embedding must have that row.
-            text.pad_token_id = 0
     return config
 
 

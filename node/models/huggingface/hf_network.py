@@ -14,6 +14,7 @@ from atoll.protocol.diloco.initial_weights import TensorSpec
 from ..device_batch import DeviceBatch, select
 from ..isolation import is_isolating
 from ..network import Balancing, ChunkedHead, NextLogits, Outputs, chunk_rows, groups_cost_memory, linear_head, views_of
+from ..varlen import Boundaries, attend_within
 from .balancing import balancing_losses, has_balancing_loss
 from .hf_loading import (
     max_context,
@@ -65,9 +66,22 @@ class HFNetwork(nn.Module):
     def _logits(self, tokens: Tensor, options: Mapping[str, Any]) -> Tensor:
         return self.model(input_ids=tokens, use_cache=False, **options).logits
 
+    @property
+    def has_own_attention(self) -> bool:
+        """Whether the model does not call torch's attention, and so knows no ``boundaries``."""
+        return self.model.config.get_text_config()._attn_implementation != "sdpa"
+
+    def _options(self, batch: DeviceBatch) -> dict[str, Any]:
+        options = position_inputs(self._settings, batch.positions)
+        if batch.boundaries is None:
+            return options
+        # transformers hands on a mask of four dimensions as it is, and would otherwise build one of time² elements.
+        unused = torch.ones(1, 1, 1, 1, dtype=torch.bool, device=self._device)
+        return options | {"attention_mask": unused, "boundaries": batch.boundaries}
+
     def outputs(self, batch: DeviceBatch) -> Outputs:
         """See :meth:`..network.Network.outputs`."""
-        options = position_inputs(self._settings, batch.positions)
+        options = self._options(batch)
         if not (self._balancing and self.training):
             return self._outputs(batch, options)
         with balancing_losses(self.model, batch.is_text()) as found:
@@ -81,9 +95,9 @@ class HFNetwork(nn.Module):
     @torch.no_grad()
     def base_states(self, batch: DeviceBatch) -> Tensor:
         """See :class:`..loss.Adapted`. The states are the input of the head if that is separable, and else logits."""
-        options = position_inputs(self._settings, batch.positions)
+        options = self._options(batch)
         with self._as_base():
-            hidden = None if self._is_head_separable is False else self._hidden(batch.inputs, options)
+            hidden = self._hidden(batch.inputs, options)
             states = self._outputs(batch, options).values if hidden is None else select(hidden, batch.scored)
         return states.flatten(0, 1)
 
@@ -117,20 +131,36 @@ class HFNetwork(nn.Module):
         # A failed test of the head repeats the pass. Sharded ranks must do so together, and only their inputs agree.
         tokens = inputs.numel() if self._is_head_separable is None else batch.scored_count
         rows = chunk_rows(self.logits_at_once, tokens, self._vocab)
-        if rows and self._is_head_separable is not False and (hidden := self._hidden(inputs, options)) is not None:
-            module = self.model.get_output_embeddings()
-            is_plain = type(module) is nn.Linear and not hasattr(module, CHANGES)
-            head = linear_head(module.weight, module.bias) if is_plain else module
-            return Outputs(select(hidden, scored), ChunkedHead(lambda x: self._adjusted(head(x)), rows))
+        if rows and (hidden := self._hidden(inputs, options)) is not None:
+            return self._chunked(select(hidden, scored), rows)
         output = scored_output(self.model, inputs.shape, scored, {"input_ids": inputs, "use_cache": False, **options})
         return Outputs(output.logits)
 
+    def hidden(self, batch: DeviceBatch) -> Tensor | None:
+        """Return the input of the head, or None if the logits cannot be computed from it separately."""
+        return self._hidden(batch.inputs, self._options(batch))
+
+    def outputs_of(self, hidden: Tensor, batch: DeviceBatch) -> Outputs:
+        """Return the outputs for the result of :meth:`hidden`."""
+        hidden = select(hidden, batch.scored)
+        if rows := chunk_rows(self.logits_at_once, batch.scored_count, self._vocab):
+            return self._chunked(hidden, rows)
+        return Outputs(self._adjusted(self.model.get_output_embeddings()(hidden)))
+
+    def _chunked(self, hidden: Tensor, rows: int) -> Outputs:
+        module = self.model.get_output_embeddings()
+        is_plain = type(module) is nn.Linear and not hasattr(module, CHANGES)
+        head = linear_head(module.weight, module.bias) if is_plain else module
+        return Outputs(hidden, ChunkedHead(lambda x: self._adjusted(head(x)), rows))
+
     def _hidden(self, tokens: Tensor, options: Mapping[str, Any]) -> Tensor | None:
-        """Return the input of the model's head, or None if the logits cannot be computed from it separately.
+        """See :meth:`hidden`.
 
         The head sees only one position. The first call also replaces its output with known values, to test that the
         model does nothing to them but what :meth:`_adjusted` does.
         """
+        if self._is_head_separable is False:
+            return None
         head = self.model.get_output_embeddings()
         inputs: list[Tensor] = []
         probes: list[Tensor] = []
@@ -260,12 +290,13 @@ def avoid_quadratic_attention() -> None:
     """Keep transformers from calling attention in ways for which torch stores all scores. It has no setting for that.
 
     It repeats grouped keys where :func:`..network.groups_cost_memory` says so, and attends in float32 on a card that
-    only emulates bfloat16.
+    only emulates bfloat16. A packed row with ``boundaries`` needs no mask.
     """
     from transformers import AttentionInterface
     from transformers.integrations import sdpa_attention
 
-    AttentionInterface.register("sdpa", _without_emulated_bfloat16(sdpa_attention.sdpa_attention_forward))
+    attend = _without_emulated_bfloat16(sdpa_attention.sdpa_attention_forward)
+    AttentionInterface.register("sdpa", _with_boundaries(attend))
     original = getattr(sdpa_attention, "use_gqa_in_sdpa", None)
     if original is not None:
 
@@ -273,6 +304,19 @@ def avoid_quadratic_attention() -> None:
             return not groups_cost_memory(key.device) and original(mask, key, *args, **kwargs)
 
         vars(sdpa_attention)["use_gqa_in_sdpa"] = keeps_groups
+
+
+def _with_boundaries(attend: Callable[..., Any]) -> Callable[..., Any]:
+    def attention(module: nn.Module, *args: Any, boundaries: Boundaries | None = None, **kwargs: Any) -> Any:
+        if boundaries is None:
+            return attend(module, *args, **kwargs)
+        if kwargs.get("dropout"):
+            raise NotImplementedError("that kernel lacks the dropout of this model's attention")
+        query, key, value = args[:3]
+        window = kwargs.get("sliding_window") or 0
+        return attend_within(query, key, value, boundaries, kwargs.get("scaling"), window), None
+
+    return attention
 
 
 def _without_emulated_bfloat16(attend: Callable[..., Any]) -> Callable[..., Any]:

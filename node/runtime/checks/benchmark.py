@@ -19,8 +19,8 @@ from atoll.node.islands.device_survey import Survey
 from atoll.node.models.presets import PRESETS
 from atoll.node.reporting.table_text import table_lines
 from atoll.node.sizing.host import CPU_TRAINER
-from atoll.node.training.microbatch import out_of_memory
 from atoll.node.training.options import COMPILE_TIMEOUT, NOT_COMPILED, DeviceOptions
+from atoll.node.training.shortages import out_of_memory
 from atoll.protocol.base.child_process import ChildFailed, answer, call
 from atoll.protocol.base.errors import AtollError, ResourceError, UsageError
 from atoll.protocol.base.host_limits import available_memory
@@ -183,7 +183,6 @@ def _measure(order: _Order) -> Measurement:
     from atoll.node.training.device import choose_device, describe_devices, release_cache
     from atoll.node.training.fitting import fit_device
     from atoll.node.training.learner import Learner, default_threads
-    from atoll.node.training.passes.background import BackgroundTrial
 
     # This comes before the process has a context on the card, so that the context counts as used.
     free = {gpu.device: gpu.free for gpu in describe_devices().gpus}
@@ -211,7 +210,7 @@ def _measure(order: _Order) -> Measurement:
         model,
         inner,
         1000,
-        1,
+        1000,  # The run is long enough to be compiled.
         text,
         spec.initial(),
         device=device,
@@ -220,15 +219,12 @@ def _measure(order: _Order) -> Measurement:
         on_notice=notices.append,
     )
     learner.load()
-    if learner.awaits_trial:
-        BackgroundTrial(learner).finish()
-    if device.type == "cuda":  # The eager passes of the trial for compiling must not count.
+    if device.type == "cuda":  # The trial passes must not count.
         torch.cuda.reset_peak_memory_stats(device)
 
     def seconds_for(step: int) -> float:
         began = time.perf_counter()
-        # A slow device splits a step that can be interrupted. The first one cannot, and takes the predicted memory.
-        learner.step(np.arange(inner.batch) + step * inner.batch, 0, step, (lambda: None) if step else None)
+        learner.step(np.arange(inner.batch) + step * inner.batch, 0, step, lambda: None)
         _wait_for(device)
         if learner.consecutive_skips:
             raise ResourceError(f"the gradient is not finite with {learner.settings}; report this output as a bug")
@@ -247,6 +243,8 @@ def _measure(order: _Order) -> Measurement:
     # A token takes 6 operations for each parameter, and causal attention 6 for each layer, dimension and position.
     operations = 6 * (shape.total + shape.layers * shape.width * shape.context)
     description = str(settings)
+    if learner.is_replayed:
+        description += ", CUDA graphs"
     if learner.blocks.is_compiled:
         description += f", compiled ({learner.speedup} times as fast)" if learner.speedup else ", compiled"
     return Measurement(

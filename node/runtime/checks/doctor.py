@@ -29,6 +29,7 @@ from atoll.node.models.module_config import require_known_model
 from atoll.node.reporting.event_lines import describe_announcement, is_outdated
 from atoll.node.sizing.choice import Hardware
 from atoll.node.sizing.precision import Precision
+from atoll.node.training.builds import missing_build_tools
 from atoll.node.training.options import DeviceOptions
 from atoll.node.training.precisions import cpu_has_bfloat16
 from atoll.protocol.base.errors import (
@@ -261,7 +262,7 @@ async def _measure(options: NodeOptions, report: Report, is_running: bool, prese
     if is_running:
         report.add(Finding("benchmark", "skipped", "it would take memory from the running node"))
         return
-    chosen = DeviceOptions(options.compile, options.device_memory, precision=options.precision)
+    chosen = DeviceOptions(options.compile, options.device_memory, precision=options.precision, has_fixed_shapes=True)
     measure = partial(run_benchmark, options=chosen, threads=options.threads or None, on_wait=report.on_wait)
     report.benchmark = await run_in_thread(partial(measure, report.survey, options.device, preset))
 
@@ -299,6 +300,8 @@ def check_devices(survey: Survey, device: str) -> list[Finding]:
             findings.append(Finding("device", "warning", f"{name}: {gpu.problem}", gpu.fix))
         elif not gpu.problem:
             findings.append(Finding("device", "ok", f"{name} has {memory} and trains in {gpu.precision}"))
+    if any(gpu.device != "mps" for gpu in survey.usable(device)) and (missing := missing_build_tools("cuda")):
+        findings.append(Finding("compiler", "warning", f"{missing[0]}, so the GPU trains more slowly", missing[1]))
     if survey.usable(device) or (device == "auto" and survey.has_idle_gpu):  # ``missing_gpu`` reports the latter.
         return findings
     if device in ("auto", "cpu"):

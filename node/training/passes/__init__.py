@@ -1,1 +1,1 @@
-"""Makes a pass cheaper by trimming and compiling it, and checks that its result stays right."""
+"""Divides a step into passes, and makes them fast: by packing, CUDA graphs and compiled code, each checked first."""

@@ -1,4 +1,4 @@
-"""Compares two computations of one pass: a GPU's with the CPU's, or a compiled one with an eager one.
+"""Compares two computations of one pass: a GPU's with the CPU's, or a fast one with a plain one.
 
 The limits catch only gross errors, because rounding differs between cards and none has been measured.
 """
@@ -16,7 +16,7 @@ from atoll.node.models.tensor_specs import count_parameters
 from atoll.node.models.transformer import Transformer
 
 MAX_LOSS_ERROR = 0.05
-MAX_GRADIENT_ERROR = 0.5
+MAX_GRADIENT_ERROR = 0.25
 """The largest norm of the difference of two gradients, relative to the expected one. A gradient of zeros has 1."""
 SAMPLED = 4096
 """About so many elements of each gradient are compared, because a second gradient may not fit into memory."""

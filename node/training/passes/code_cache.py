@@ -19,8 +19,7 @@ import msgspec
 from atoll.protocol.base.digest import blake3_digest
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import StateError
-
-from . import verdicts
+from atoll.protocol.base.state_folder import state_home
 
 CACHE_VARIABLE = "TORCHINDUCTOR_CACHE_DIR"
 SUBFOLDER = "atoll-code"
@@ -114,7 +113,7 @@ def _possible_folders() -> Iterator[Path]:
     default = Path(default_cache_dir())
     chosen = Path(os.environ.get(CACHE_VARIABLE) or default).absolute()  # Importing the compiler sets the default.
     with contextlib.suppress(StateError):
-        own = verdicts.folder().absolute() / "code"
+        own = state_home().absolute() / "compiled" / "code"
         if chosen in (default, own):
             yield own
     yield chosen if chosen.name == SUBFOLDER else chosen / SUBFOLDER

@@ -12,6 +12,8 @@ from torch.utils._pytree import tree_leaves
 
 from atoll.node.models import loss
 
+from ..builds import missing_build_tools
+
 INDUCTOR_OPTIONS: dict[str, Any] = {
     # This fusion applies only above a size, so a block would be compiled again for each side of it.
     "triton.mix_order_reduction": False,
@@ -24,6 +26,8 @@ INDUCTOR_OPTIONS: dict[str, Any] = {
 
 def check_compiler(device: torch.device) -> None:
     """Compile and run one kernel. This raises whatever torch does if a tool is missing or the card is too old."""
+    if missing := missing_build_tools(device.type):
+        raise RuntimeError("; ".join(missing))
     if device.type == "cuda" and importlib.util.find_spec("triton") is None:
         raise RuntimeError("this build of torch comes without Triton")
     with warnings.catch_warnings(action="ignore"):  # The compiler warns about its own internals.
@@ -32,30 +36,14 @@ def check_compiler(device: torch.device) -> None:
 
 def _compiled(function: Callable[..., Any]) -> Callable[..., Any]:
     with warnings.catch_warnings(action="ignore"):
-        known = torch._inductor.list_options()  # Other releases of torch have other options.
-        options = {name: value for name, value in INDUCTOR_OPTIONS.items() if name in known}
-        return torch.compile(function, options=options)
+        return torch.compile(function, options=INDUCTOR_OPTIONS)
 
 
 def caching_custom_functions() -> contextlib.AbstractContextManager[object]:
     """Let torch cache a block with a custom backward pass, as the 4-bit layers of bitsandbytes have."""
     from torch._functorch import config
 
-    name = "autograd_cache_allow_custom_autograd_functions"
-    return config.patch({name: True} if hasattr(config, name) else {})
-
-
-def _graphs() -> int:
-    """Return how many graphs torch has traced in this process."""
-    return torch._dynamo.utils.counters["stats"]["unique_graphs"]
-
-
-def _refuse_to_generate(*_: Any, **__: Any) -> Any:
-    raise RuntimeError("torch's cache lacks some of the code; --compile generates it before training starts")
-
-
-class CodeLoaded(Exception):
-    """Ends a pass within :meth:`CompiledCode.only_cached`. A repetition gets further."""
+    return config.patch(autograd_cache_allow_custom_autograd_functions=True)  # type: ignore[attr-defined]
 
 
 class CompiledCode:
@@ -66,7 +54,6 @@ class CompiledCode:
         """The calls that have run eagerly, because nothing was compiled for their arguments."""
         self.varying: Collection[int] = ()
         """The sizes of the present pass that will differ in others. Otherwise torch first compiles for just those."""
-        self._graphs_before: int | None = None
         self._has_guard_failed = False
         self._block = _compiled(self._traced_block)
         self._log_sums = _compiled(self._traced_log_sums)
@@ -85,34 +72,12 @@ class CompiledCode:
         result = self._block(forward, *args, **kwargs)
         if self._has_guard_failed:
             self.misses = misses + 1
-        if self._graphs_before is not None and _graphs() > self._graphs_before:
-            raise CodeLoaded
         return result
-
-    @contextlib.contextmanager
-    def only_cached(self) -> Iterator[None]:
-        """Keep a warm-up short. It fails instead of generating code, for which torch has no setting.
-
-        Raises:
-            CodeLoaded: A block has been traced, which takes seconds even if its code is cached.
-        """
-        with warnings.catch_warnings(action="ignore"):
-            from torch._inductor import compile_fx
-
-        generate = compile_fx.fx_codegen_and_compile
-        compile_fx.fx_codegen_and_compile = _refuse_to_generate
-        self._graphs_before = _graphs()
-        try:
-            yield
-        finally:
-            compile_fx.fx_codegen_and_compile = generate
-            self._graphs_before = None
 
     @contextlib.contextmanager
     def watching_guards(self) -> Iterator[None]:
         """Also count a block whose start is compiled, but whose part behind a graph break runs eagerly."""
-        # Older releases of torch lack this hook.
-        set_hook = getattr(torch._C._dynamo.eval_frame, "set_guard_complete_hook", lambda _: None)
+        set_hook: Any = torch._C._dynamo.eval_frame.set_guard_complete_hook
         earlier = set_hook(self._note_guard)
         try:
             yield

@@ -1,4 +1,4 @@
-"""The passes with which a model is compiled, and compared with its eager form."""
+"""The passes with which a model is compiled, and compared with its plain form."""
 
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -8,7 +8,6 @@ import numpy as np
 import torch
 
 from atoll.node.data.samples import Batch
-from atoll.node.sizing.passes import most_sequences
 
 TRIAL_SCALE = 1024.0
 """The factor of a trial's loss, which keeps its gradients within the range of float16."""
@@ -21,18 +20,22 @@ class TrialPass(NamedTuple):
     length: int
     examples: int
     """The examples in each sequence, or 0 for plain text, which has no positions."""
+    seed: int = 0
 
     @property
     def kind(self) -> tuple[bool, int]:
         """What passes must have in common to share compiled code. torch treats a size of 1 separately."""
-        return self.sequences > 1, self.examples
+        return self.sequences > 1, min(self.examples, 2)
 
     def batch(self, vocabulary: int) -> Batch:
         """Return random tokens, which are the same in every call."""
-        tokens = np.random.default_rng(0).integers(vocabulary, size=(self.sequences, self.length + 1))
+        tokens = np.random.default_rng(self.seed).integers(vocabulary, size=(self.sequences, self.length + 1))
         if not self.examples:
             return Batch(tokens, None)
-        positions = np.arange(self.length + 1) % -(-self.length // self.examples)
+        size = -(-self.length // self.examples)
+        if self.seed and self.examples > 1:  # The boundaries move, and a long example meets any sliding window.
+            size = max(self.length - 8, size)
+        positions = np.arange(self.length + 1) % size
         return Batch(tokens, None, np.tile(positions, (self.sequences, 1)))
 
 
@@ -58,19 +61,22 @@ def trial_passes(
     ]
 
 
-def shrunk(passes: Iterable[TrialPass], micro_batch: int, context: int) -> list[TrialPass]:
-    """Return passes that fit into the memory of ``micro_batch`` full sequences, each once and in the same order."""
-    smaller = (
-        trial._replace(sequences=min(trial.sequences, most_sequences(trial.length, micro_batch, context)))
-        for trial in passes
-    )
-    return list(dict.fromkeys(smaller))
+def compared_passes(passes: Sequence[TrialPass], context: int) -> list[TrialPass]:
+    """Return the smallest pass of each kind with full sequences, and one with other tokens for any stale buffer."""
+    smallest = list({trial.kind: trial for trial in passes if trial.length == context}.values())
+    return [*smallest, min(smallest, key=lambda trial: trial.sequences)._replace(seed=1)]
 
 
 @contextlib.contextmanager
-def random_weights(parameters: Collection[torch.Tensor]) -> Iterator[None]:
-    """Fill parameters that are still zero, with which any two passes would agree, and clear them afterwards."""
+def random_weights(parameters: Collection[torch.Tensor], *, are_shared: bool) -> Iterator[None]:
+    """Give parameters random values for a while, because any two passes would agree on zeros, or on new adapters.
+
+    Parameters that ``are_shared`` with another process get other memory meanwhile. The others are zero afterwards.
+    """
+    kept = [parameter.data for parameter in parameters]
     for parameter in parameters:
+        if are_shared:
+            parameter.data = torch.empty_like(parameter)
         if parameter.dim() > 1:
             parameter.detach().normal_(std=0.02)
         else:
@@ -78,5 +84,8 @@ def random_weights(parameters: Collection[torch.Tensor]) -> Iterator[None]:
     try:
         yield
     finally:
-        for parameter in parameters:
-            parameter.detach().zero_()
+        for parameter, data in zip(parameters, kept, strict=True):
+            if are_shared:
+                parameter.data = data
+            else:
+                data.zero_()

@@ -13,7 +13,6 @@ from atoll.node.reporting.event_lines import describe
 from atoll.node.sizing.device import Settings, device_memory
 from atoll.node.sizing.shape import ModelShape
 from atoll.node.training.options import DeviceOptions
-from atoll.node.training.passes import verdicts
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.wire.messages import Span
 
@@ -33,7 +32,7 @@ def test_a_trainer_says_what_it_chose_and_why_it_did_not_compile(tmp_path, monke
     async def body(island, events):
         line = describe({"event": "trainer", **events.named("trainer")[0]})
         assert line.startswith("training on cpu (CPU) in float32, micro-batch 1, activation checkpointing, about ")
-        assert "could not be compiled: no compiler" in events.named("warning")[0]["message"]
+        assert "without compiling, because no compiler" in events.named("warning")[0]["message"]
         island.lease([Span(0, 100)])
         await island.resume(reload=True, spent=1, outer_step=0)
         await until(lambda: island.progress().steps >= 2)
@@ -44,8 +43,8 @@ def test_a_trainer_says_what_it_chose_and_why_it_did_not_compile(tmp_path, monke
 @pytest.mark.long
 @pytest.mark.parametrize(("fault", "words"), [("os.kill(os.getpid(), 9)", "SIGKILL"), ("time.sleep(999)", "not ready")])
 def test_a_compiler_that_crashes_or_hangs_costs_one_line(fault, words, tmp_path, monkeypatch):
-    code = "import time\nfrom atoll.node.training.passes import compiling\n"
-    code += f"compiling.keep_compiled_code = lambda: {fault}"
+    code = "import time\nfrom atoll.node.training import device_model\n"
+    code += f"device_model.keep_compiled_code = lambda: {fault}"
     child_with(code, tmp_path, monkeypatch)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(base_supervisor, "COMPILE_TIMEOUT", 3.0)
@@ -53,7 +52,6 @@ def test_a_compiler_that_crashes_or_hangs_costs_one_line(fault, words, tmp_path,
     async def body(island, events):
         assert [name for name, _ in events] == ["compiling", "warning", "trainer"]
         assert words in events.named("warning")[0]["message"]
-        assert not verdicts.folder().exists()
         island.lease([Span(0, 100)])
         await island.resume(reload=True, spent=1, outer_step=0)
         await until(lambda: island.progress().steps >= 2)

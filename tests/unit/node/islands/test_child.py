@@ -20,7 +20,7 @@ from atoll.node.islands.trainer.channel import Grant
 from atoll.node.islands.trainer.supervisor import SKIPS_BEFORE_WARNING, Supervisor
 from atoll.node.islands.trainer.worker import Worker
 from atoll.node.models.data_config import DataConfig
-from atoll.node.training.microbatch import out_of_memory
+from atoll.node.training.shortages import out_of_memory
 from atoll.protocol.base.errors import ResourceError
 
 
@@ -63,12 +63,10 @@ def test_steps_without_an_update_have_no_tokens() -> None:
     class Learner:
         micro_batch, trying, tokens_per_step, inner, consecutive_skips = 8, False, 512, SimpleNamespace(batch=8), 0
 
-        def grow(self, now: float) -> None: ...
-
         def progress(self, outer_step: int, steps: int) -> float:
             return 0.0
 
-        def step(self, units: object, outer_step: int, steps: int, between: object) -> float:
+        def step(self, units: object, outer_step: int, steps: int, between: object, upcoming: object) -> float:
             self.consecutive_skips = self.consecutive_skips + 1 if steps in (1, 2) else 0
             return float("nan") if self.consecutive_skips else 5.0
 
@@ -159,13 +157,11 @@ def test_a_child_that_dies_of_a_step_tells_how_few_it_had_come_down_to() -> None
     """Otherwise the next child would start at half the original size although not even one sequence fitted."""
 
     class Full:
-        micro_batch, trying, inner = 8, True, SimpleNamespace(batch=8)
+        micro_batch, inner = 8, SimpleNamespace(batch=8)
 
-        def grow(self, now: float) -> None: ...
-
-        def step(self, units: object, outer_step: int, steps: int, between: object) -> float:
-            assert (memory.counters.micro_batch, memory.counters.trying) == (8, 1)
-            self.micro_batch, self.trying = 1, False
+        def step(self, units: object, outer_step: int, steps: int, between: object, upcoming: object) -> float:
+            assert memory.counters.micro_batch == 8
+            self.micro_batch = 1
             raise ResourceError("one sequence does not fit")
 
     worker = Worker.__new__(Worker)
@@ -175,5 +171,5 @@ def test_a_child_that_dies_of_a_step_tells_how_few_it_had_come_down_to() -> None
     worker.share = worker.carried_fraction = 0.0
     with pytest.raises(ResourceError):
         worker.step()
-    assert (memory.counters.micro_batch, memory.counters.trying) == (1, 0)
+    assert memory.counters.micro_batch == 1
     assert memory.counters.begun > 0

@@ -1,4 +1,4 @@
-"""How a trainer handles a lack of device memory: it shrinks the micro-batch, waits, and grows it again."""
+"""How a trainer handles a lack of device memory: it shrinks the micro-batch, and waits."""
 
 import asyncio
 from collections.abc import Callable
@@ -11,7 +11,7 @@ from atoll.node.islands.trainer import base_supervisor, restarts
 from atoll.node.islands.trainer import supervisor as module
 from atoll.node.models.config import InnerConfig, ModelConfig
 from atoll.node.models.data_config import DataConfig
-from atoll.node.training.microbatch import FIRST_TRY, LAST_TRY, NEVER, PASSED, MicroBatch, longer, out_of_memory
+from atoll.node.training.shortages import out_of_memory
 from atoll.protocol.base.errors import AtollError, ResourceError
 from atoll.protocol.wire.messages import Span
 
@@ -23,7 +23,6 @@ class Lives:
     """A trainer whose children all run out of memory, until ``enough`` returns True.
 
     Args:
-        fits: The largest micro-batch that fits, so that a child lives until it tries more. 0 means that none fits.
         steps: Whether a child starts its first step.
         smallest: The size to which a child had reduced the micro-batch itself, or 0 if it did not.
         killed: Whether the kernel kills the children.
@@ -35,18 +34,16 @@ class Lives:
         enough: Callable[[Lives], bool],
         *,
         trained: bool,
-        fits: int = 0,
         steps: bool = True,
         smallest: int = 0,
         killed: bool = False,
     ) -> None:
         self.sizes: list[int] = []
-        self.patience: list[float] = []
         self.delays: list[float] = []
         self.said: list[str] = []
         self.gave_up = False
         self.enough = enough
-        self.fits, self.steps, self.smallest, self.killed = fits, steps, smallest, killed
+        self.steps, self.smallest, self.killed = steps, smallest, killed
         monkeypatch.setattr(base_supervisor, "time", SimpleNamespace(monotonic=lambda: float(len(self.sizes))))
         asyncio.run(self._run(monkeypatch, trained))
 
@@ -68,10 +65,8 @@ class Lives:
 
         async def life() -> tuple[AtollError, bool]:
             self.sizes.append(island._supervisor.setup.micro_batch or 64)
-            self.patience.append(island._supervisor.setup.patience)
             counters = island._memory.read()
-            counters.trying = int(self.sizes[-1] <= self.fits)
-            counters.micro_batch = self.smallest or self.sizes[-1] * (1 + counters.trying)
+            counters.micro_batch = self.smallest or self.sizes[-1]
             counters.begun = float(self.steps)
             island._memory.write(counters)
             island._supervisor._killed = self.killed
@@ -115,21 +110,11 @@ def test_where_less_at_once_would_not_help_it_stays_what_it_was(
     """A shortage in which the model or a single sequence does not fit must not leave the micro-batch at 1."""
     lives = Lives(monkeypatch, lambda lives: len(lives.sizes) == 10, trained=True, **case)  # type: ignore[arg-type]
     assert lives.sizes == [64] * 10
-    assert set(lives.patience) == {FIRST_TRY}
 
 
-def test_a_child_that_died_of_trying_more_is_followed_by_one_that_waits_longer(monkeypatch: pytest.MonkeyPatch) -> None:
-    lives = Lives(monkeypatch, lambda lives: len(lives.sizes) == 6, trained=True, fits=16)
-    assert lives.sizes == [64, 32, 16, 16, 16, 16]
-    assert lives.patience == [FIRST_TRY * times for times in (1, 1, 1, 2, 4, 8)]
-    assert longer(LAST_TRY) == LAST_TRY
-
-
-def test_after_the_kernel_has_killed_one_on_a_cpu_no_more_is_tried(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Growing would trigger the out-of-memory killer again, which may pick the node or another program."""
+def test_a_child_that_the_kernel_has_killed_is_followed_by_a_smaller_one(monkeypatch: pytest.MonkeyPatch) -> None:
     lives = Lives(monkeypatch, lambda lives: len(lives.sizes) == 9, trained=True, killed=True)
     assert lives.sizes == [64, 32, 16, 8, 4, 2, 1, 1, 1]
-    assert lives.patience == [FIRST_TRY] + 8 * [NEVER]
 
 
 def test_while_there_is_no_memory_it_does_not_look_like_training(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -177,58 +162,6 @@ def test_while_there_is_no_memory_it_does_not_look_like_training(monkeypatch: py
         island._memory.close()
 
     asyncio.run(whole())
-
-
-def grown(size: MicroBatch, now: float, *, step: float = 10.0) -> float:
-    """Return the time at which the micro-batch grows, in a trainer that makes a step every ``step`` seconds."""
-    before = size.size
-    while size.size == before:
-        size.grow(now)
-        now += step
-    return now
-
-
-def test_a_shortage_that_is_over_is_soon_forgotten() -> None:
-    """Successful trials follow each other at once, so recovery does not take hours."""
-    size, now = MicroBatch(64, 64), 0.0
-    for _ in range(6):
-        assert size.shrink()
-    assert size.size == 1
-    assert not size.shrink()
-    for _ in range(10):
-        assert not size.trying
-        before, now = now, grown(size, now)
-        assert now - before == pytest.approx(FIRST_TRY, abs=20), "a try that failed has cost one step"
-        assert size.size == 2
-        assert size.trying
-        size.shrink()
-    before = now
-    while size.size < 64:
-        now = grown(size, now)
-    assert now - before <= FIRST_TRY + 10 * (2 + 5 * PASSED), "once it fits again it is at once what it was"
-    for _ in range(PASSED):
-        assert size.trying
-        size.grow(now)
-    assert not size.trying
-    size.grow(now + 1e6)
-    assert size.size == 64
-
-
-def test_after_tries_that_ended_the_trainer_it_waits_as_long_as_it_is_told() -> None:
-    size = MicroBatch(8, 64, LAST_TRY)
-    now = grown(size, 0.0)
-    assert now == pytest.approx(LAST_TRY, abs=20)
-    size.shrink()
-    before, now = now, grown(size, now)
-    assert now - before == pytest.approx(LAST_TRY, abs=20)
-    now = grown(size, now)
-    size.shrink()
-    before, now = now, grown(size, now)
-    assert now - before == pytest.approx(FIRST_TRY, abs=20), "one has succeeded since"
-    size = MicroBatch(8, 64, NEVER)
-    for day in range(1000):
-        size.grow(86400.0 * day)
-    assert size.size == 8
 
 
 @pytest.mark.parametrize(

@@ -228,13 +228,10 @@ def test_a_sequence_that_never_fits_is_said_so(text: np.ndarray, monkeypatch: py
 
 def test_a_long_step_can_be_interrupted_between_sequences(text: np.ndarray) -> None:
     interrupted, whole = learner(text), learner(text)
-    interrupted._pace = 1.4
-    assert (interrupted._uninterrupted(128), interrupted._uninterrupted(512)) == (4, 1)
-    interrupted._pace = 4.0
+    interrupted._micro_batch, whole._micro_batch = 1, 8
     calls = []
     loss = interrupted.step(np.arange(8), 0, 5, lambda: calls.append(1))
     assert len(calls) == 7
-    assert interrupted._pace < 1.0, "that one took no long time"
     assert loss == pytest.approx(whole.step(np.arange(8), 0, 5, lambda: pytest.fail("a short one is not interrupted")))
     np.testing.assert_allclose(interrupted.host.numpy(), whole.host.numpy(), atol=1e-5)
 
@@ -242,7 +239,7 @@ def test_a_long_step_can_be_interrupted_between_sequences(text: np.ndarray) -> N
 def test_a_step_that_is_given_up_changes_nothing(text: np.ndarray) -> None:
     one, other = learner(text), learner(text)
     before = one.host.numpy().copy()
-    one._pace = 4.0
+    one._micro_batch = other._micro_batch = 1
     with pytest.raises(KeyError):
         one.step(np.arange(8), 0, 5, lambda: {}["no"])
     assert np.array_equal(one.host.numpy(), before)

@@ -50,6 +50,7 @@ def machine(monkeypatch, tmp_path):
     monkeypatch.setattr(resources, "available_memory", lambda: 1000 * GB)
     monkeypatch.setattr(resources, "_check_disks", lambda *_: [])
     monkeypatch.setattr(fitting, "time_device", lambda *_: None)
+    monkeypatch.setattr(fitting, "_interruptible_sequences", lambda *_: 1 << 20)  # Only a trainer times its device.
     monkeypatch.setattr(fitting, "is_unified", lambda _: False)
     monkeypatch.setattr(fitted, "cap_allocator", lambda *_: None)
     monkeypatch.setattr(fitted_stage, "StageLearner", lambda *_, fit, **__: fit)
@@ -93,7 +94,6 @@ def trainer_fit(chain, options, gpus):
         device=options.device,
         threads=1,
         micro_batch=None,
-        patience=1.0,
         coding=coding_of(chain, options.encode, options.device)[0],
         options=DeviceOptions(memory=options.device_memory, is_batch_variable=chain.batch > 0),
     )

@@ -4,7 +4,6 @@ import json
 import subprocess
 import sys
 from dataclasses import replace
-from itertools import product
 
 import numpy as np
 import pytest
@@ -15,7 +14,6 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, ModelConfig, read_model_table
 from atoll.node.models.huggingface.hf_loading import load_pretrained
 from atoll.node.sizing.choice import Hardware, Workload, choose_fit
-from atoll.node.sizing.compiler import divide_memory
 from atoll.node.sizing.device import Fit, Settings, activation_bytes, device_memory, fit
 from atoll.node.sizing.shape import ModelShape
 from atoll.node.training.learner import Learner
@@ -207,21 +205,3 @@ def test_a_family_that_overflows_in_float16_is_planned_without_it():
     assert chosen(gemma, t4.forced_to("float16", "T4")) == ("float16", False)
     assert chosen(gemma, replace(t4, precision="bfloat16", half="bfloat16")) == ("bfloat16", False)
     assert chosen(ModelShape.from_hf_config(LLAMA_8B, 1024).with_lora(16, "nf4"), t4) == ("float16", False)
-
-
-@pytest.mark.parametrize(
-    ("name", "free_gibibytes"),
-    [*product(("150m", "400m", "nf4"), (11, 11.4, 11.8)), *product(("1b", "lora"), (23, 23.8))],
-)
-def test_the_cards_of_the_guides_have_room_for_the_compiler(name, free_gibibytes):
-    if name in ("nf4", "lora"):
-        shape = ModelShape.from_hf_config(LLAMA_8B, 1024).with_lora(16, "nf4" if name == "nf4" else None)
-    else:
-        shape = ModelShape.from_preset(name, vocab=49_152)
-    run = Workload(16, "adamw" if shape.frozen else "muon", encoding_vectors=2, is_batch_variable=True)
-    found = choose_fit(run, shape, Hardware("cuda", int(free_gibibytes * 2**30), "bfloat16"))
-    size = found.settings.micro_batch
-    sequences = range(min(size, 2), size + 1)
-    trainer, compiler = divide_memory(shape, found.settings, found.capacity, depth=2, sequences=sequences)
-    assert device_memory(shape, trainer).total + compiler.memory.total <= found.capacity
-    assert (trainer.optimizer_bits, trainer.encoding_vectors) == (32, found.settings.encoding_vectors)

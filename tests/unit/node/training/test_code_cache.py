@@ -101,18 +101,16 @@ START = """
 import torch
 from torch._dynamo.utils import counters
 from atoll.node.training.blocks import Blocks
-from atoll.node.training.passes.compiling import CompileTrial
-from atoll.node.training.passes.trial_passes import TrialPass
+from atoll.node.training.passes.code_cache import keep_compiled_code, record_compiled_code
 
-class Subject:
-    device = torch.device("cpu")
-    block = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Tanh())
-    blocks = Blocks(torch.nn.ModuleList([block]))
-    trial_passes = lambda self: [TrialPass(1, 1, 0)]
-    try_pass = torch.no_grad()(lambda self, trial: self.block(torch.ones(1, 2)))
-    holds_on_any_rank = staticmethod(bool)
-
-print(CompileTrial(Subject()).compile_now(is_compared=False) or counters["inductor"]["fxgraph_cache_miss"])
+keep_compiled_code()
+block = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Tanh())
+blocks = Blocks(torch.nn.ModuleList([block]))
+blocks.compile()
+with blocks.compiling(), torch.no_grad():
+    block(torch.ones(1, 2))
+record_compiled_code()
+print(counters["inductor"]["fxgraph_cache_miss"])
 """
 
 

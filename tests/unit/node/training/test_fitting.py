@@ -146,13 +146,6 @@ def test_a_later_shortage_keeps_the_optimizer_state():
     assert learner.optimizer is optimizer
 
 
-def test_a_memory_limit_is_not_outgrown():
-    learner = make(options=DeviceOptions(memory=10**9), micro_batch=2)
-    for now in (0, 1e6, 2e6):
-        learner.grow(now)
-    assert learner.micro_batch == 2
-
-
 def test_float16_repeats_a_step_that_overflows_and_learns_like_float32(monkeypatch):
     monkeypatch.setattr(loss_scale, "INITIAL", 2.0**24)
     learner, plain = make(precision="float16"), make()
@@ -256,30 +249,16 @@ def test_a_failed_compilation_is_explained_and_training_goes_on(monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("is_tight", "largest"), [(False, 4), (True, 1)])
-def test_a_share_beyond_the_planned_batch_runs_compiled(monkeypatch, is_tight, largest):
-    runs, inner, spec = [], InnerConfig(optimizer="adamw", batch=1), spec_of(MODEL)
+def test_a_share_beyond_the_planned_batch_runs_compiled(monkeypatch):
+    runs = []
     compile_with(monkeypatch, lambda graph, _: lambda *args: runs.append(1) or graph(*args))
-    fit = fit_device(spec, inner, CPU, is_batch_variable=True)
-    fit = replace(fit, capacity=fit.memory.total) if is_tight else fit
-    options = DeviceOptions(compile=True, is_batch_variable=True)
-    learner = Learner(MODEL, inner, 100, 1, TEXT, spec.initial(), device=CPU, patience=0, options=options, fit=fit)
-    for step in range(6):
-        learner.grow(step)
-        runs.clear()
-        learner.step(np.arange(4), 0, step)
-        assert len(runs) == (MODEL.layers + 2) * 4 // learner.micro_batch  # The loss has two parts.
-    assert learner.micro_batch == largest
+    learner = make(options=DeviceOptions(compile=True))
+    runs.clear()
+    learner.step(np.arange(2 * learner.micro_batch + 1), 0, 0)
+    assert len(runs) == 3 * (MODEL.layers + 2)  # The loss has two parts.
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(("batch", "micro_batch", "ram"), [(8, 1, 1 << 40), (1, None, 1000)], ids=["killed", "full"])
-def test_a_cpu_that_is_short_of_memory_compiles_no_larger_pass(monkeypatch, batch, micro_batch, ram):
-    sizes = set()
-    monkeypatch.setattr(torch, "compile", lambda function, **_: function)
-    monkeypatch.setattr(Learner, "try_pass", lambda _, trial: sizes.add(trial.sequences))
-    monkeypatch.setattr("atoll.node.training.learner.available_memory", lambda: ram)
-    inner, weights = InnerConfig(optimizer="adamw", batch=batch), spec_of(MODEL).initial()
-    options = DeviceOptions(compile=True, is_batch_variable=True)
-    Learner(MODEL, inner, 100, 1, TEXT, weights, device=CPU, micro_batch=micro_batch, options=options)
-    assert sizes == {1}
+@pytest.mark.parametrize(("speed", "sequences"), [(1e15, 64), (3e7, 32), (1, 1)])
+def test_a_slow_device_gets_passes_that_can_be_interrupted(monkeypatch, speed, sequences):
+    monkeypatch.setattr("atoll.node.training.fitting.product_speed", lambda *_: speed)
+    assert fit_device(spec_of(MODEL), InnerConfig(batch=64), CPU, longest_pass=6.0).settings.micro_batch == sequences

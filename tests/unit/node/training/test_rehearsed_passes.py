@@ -120,20 +120,11 @@ def test_logits_are_kept_if_the_model_changes_those_of_its_head(folders):
 def test_a_gpu_makes_one_pass_and_prepares_the_next_steps_in_one_of_the_base(folders, monkeypatch):
     monkeypatch.setattr(Learner, "_is_pass_cheap", False)
     learner = learner_of(folders["llama"], micro_batch=4)
-    learner._pace = 1e-6
     step = passes_of(learner)
     assert step(rehearsing(SINGLE, slice(1), upcoming=slice(1, 12))) == ([4], [4])
     assert step(rehearsing(SINGLE, slice(3, 4), upcoming=slice(4, 12))) == ([], [4])
     learner._forget()
     assert_adds_the_divergence(learner, rehearsing(SINGLE, slice(1, 6), upcoming=slice(6, 12)))
-
-
-def test_short_rows_share_one_pass_even_if_a_gpu_seems_slow_because_it_waits_for_its_host(folders, monkeypatch):
-    monkeypatch.setattr(Learner, "_is_pass_cheap", False)
-    learner = learner_of(folders["llama"], micro_batch=4)
-    learner._pace = 100.0
-    batch = rehearsing(SINGLE.rows(slice(1, 2)), slice(1))
-    assert passes_of(learner)(batch, between=lambda: None)[1] == [2]
 
 
 def test_a_cpu_computes_no_row_ahead_and_none_twice(folders):

@@ -16,7 +16,6 @@ from atoll.node.sizing.passes import grouped_passes, pass_lengths
 from atoll.node.training.blocks import blocks_of
 from atoll.node.training.device_model import to_device
 from atoll.node.training.evaluate import Evaluator
-from atoll.node.training.microbatch import PassCost
 from atoll.node.training.passes.trimming import trim, trimmed_lengths
 from tests.support import tiny_models
 from tests.support.chats import ChatSamples
@@ -98,13 +97,6 @@ def test_no_length_loses_a_prediction(is_eager_cpu, expected):
             assert part.batch.positions is None
 
 
-def test_noise_between_similar_passes_is_no_fixed_cost():
-    cost = PassCost()
-    for size, seconds in [(1, 1.0), (2, 2.0), (2.1, 1.99)]:
-        cost.note(size, seconds)
-    assert cost.efficient_size(6) == 1
-
-
 @pytest.mark.slow_after(2)
 @pytest.mark.parametrize("logits_at_once", [None, 1500])
 @pytest.mark.parametrize("batch", [SINGLE.all, PACKED.all, Batch(*SINGLE.all)])
@@ -152,7 +144,7 @@ def test_training_and_validation_agree_with_transformers_on_each_chat_alone(tmp_
 @pytest.mark.slow
 def test_the_balancing_loss_is_that_of_transformers_on_the_padded_batch(tmp_path):
     model = saved(tmp_path, "mixtral", router_aux_loss_coef=0.5)
-    inputs, targets, mask, positions, _ = to_device(SINGLE.all, CPU)
+    inputs, targets, mask, positions, *_ = to_device(SINGLE.all, CPU)
     labels = targets.masked_fill(~mask, -100)
     output = model(inputs, positions >= 0, labels=labels, shift_labels=labels, output_router_logits=True)
     learner = make(pinned(tmp_path, context=CONTEXT, router_aux_loss_coef=0.5), micro_batch=4)

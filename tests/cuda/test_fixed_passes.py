@@ -1,0 +1,197 @@
+"""Packed passes, replayed as graphs, have the gradient of the plain ones, or are refused."""
+
+from dataclasses import replace
+from unittest import mock
+
+import numpy as np
+import pytest
+import torch
+
+from atoll.node.data.samples import ArraySamples, Rehearsed
+from atoll.node.models import varlen
+from atoll.node.models.catalog import spec_of
+from atoll.node.models.config import InnerConfig
+from atoll.node.models.huggingface import hf_network
+from atoll.node.training.fitting import fit_device
+from atoll.node.training.learner import Learner
+from atoll.node.training.options import DeviceOptions
+from atoll.node.training.passes import graphs
+from tests.support import tiny_models
+from tests.support.chats import ChatSamples
+from tests.unit.node.training.learners import CPU, MODEL, TEXT, pinned
+
+from .card import card
+from .steps import CUDA
+
+CONTEXT = 64
+CHATS = ChatSamples([[20], [9], [30], [12], [25, 15], [40], [8, 8], [33], [65], [30, 30], [50], [5], []], CONTEXT)
+PLAIN_TEXT = ArraySamples(TEXT, TEXT[:0], CONTEXT, 0)
+
+
+def model_of(family, folder, **settings):
+    if family == "built-in":
+        return MODEL.model_copy(update={"context": CONTEXT})
+    return pinned(tiny_models.write_model(folder / "model", family, **settings), lora_rank=4, context=CONTEXT)
+
+
+def learner_of(model, samples=CHATS, device=CUDA, micro_batch=3, **changes):
+    spec, inner, said = spec_of(model), InnerConfig(optimizer="adamw", batch=micro_batch, warmup=0), []
+    fit = fit_device(spec, inner, device)
+    weights = spec.initial()
+    weights += np.random.default_rng(0).normal(0, 0.05, len(weights))  # New adapters would hide half of the gradient.
+    learner = Learner(
+        model,
+        inner,
+        100,
+        1,
+        samples,
+        weights,
+        device=device,
+        options=DeviceOptions(has_fixed_shapes=True),
+        fit=replace(fit, settings=replace(fit.settings, **changes)),
+        has_examples=samples is not PLAIN_TEXT,
+        on_notice=said.append,
+    )
+    learner.load()
+    learner.said = said
+    return learner
+
+
+def gradient_of(learner, batch):
+    loss, _ = learner._frugally(lambda: learner._gradient(batch, None))
+    gradient = torch.cat([parameter.grad.flatten() for parameter in learner.model.named.values()]).cpu()
+    learner._forget()
+    return loss, gradient / (learner.loss_scale.value if learner.loss_scale else 1)
+
+
+def assert_is_like_the_cpu(learner, batches):
+    reference = learner_of(learner.config, device=CPU)
+    if learner.loss_scale:
+        learner.loss_scale.value = 256.0
+    for batch in batches:
+        loss, gradient = gradient_of(learner, batch)
+        expected_loss, expected = gradient_of(reference, batch)
+        assert loss == pytest.approx(expected_loss, rel=5e-3)
+        assert (gradient - expected).norm() < 0.06 * expected.norm()
+
+
+def batches_of(samples):
+    return [samples.batch(np.array(units)) for units in ([0, 1], [4, 6], range(13), [8], [1, 3])]
+
+
+@pytest.mark.slow_after(2)
+@pytest.mark.parametrize(
+    ("family", "precision", "samples", "changes"),
+    [
+        ("llama", "bfloat16", "chats", {}),
+        ("built-in", "float16", "chats", {}),
+        ("built-in", "bfloat16", "chats", {"checkpointing": True}),
+        ("built-in", "bfloat16", "text", {}),
+        ("llama", "bfloat16", "text", {"checkpointing": True}),
+        ("llama", "float16", "chats", {}),
+        ("gemma3_text", "bfloat16", "chats", {}),
+    ],
+)
+def test_replayed_passes_have_the_gradient_of_the_cpu(family, precision, samples, changes, tmp_path):
+    card.replace(precision)
+    samples = CHATS if samples == "chats" else PLAIN_TEXT
+    learner = learner_of(model_of(family, tmp_path), samples, **changes)
+    has_varlen = precision == "bfloat16" and (family != "built-in" or samples is CHATS)
+    assert (learner.said, learner.describe()["graphs"], learner.describe()["varlen"]) == ([], True, has_varlen)
+    work = card.measure()
+    assert_is_like_the_cpu(learner, batches_of(samples))
+    assert work.replays >= 2 * 5
+
+
+def test_rehearsed_rows_share_the_replayed_passes(tmp_path):
+    learner = learner_of(model_of("llama", tmp_path))
+    learner.model.logits_at_once = 4000
+    batch = CHATS.batch([4, 1])
+    batch.rehearsed = Rehearsed(CHATS.batch([0, 3, 3, 11]), 0.5)
+    assert_is_like_the_cpu(learner, [batch])
+    work = card.measure()
+    gradient_of(learner, batch)
+    assert (work.replays, work.waits) == (2, 2), "one wait for the loss, and one of this test"
+
+
+def test_a_step_prepares_the_next_one_only_for_the_units_that_come(tmp_path):
+    model = model_of("built-in", tmp_path)
+    early, late = learner_of(model), learner_of(model)
+    steps = [np.array(units) for units in ([0, 1], [4, 6], [8, 9], [2])]
+    with mock.patch.object(CHATS, "batch", wraps=CHATS.batch) as read:
+        guesses = [steps[1], steps[3], None, None]
+        losses = [early.step(units, 0, 0, None, guess) for units, guess in zip(steps, guesses, strict=True)]
+    assert [call.args[0].tolist() for call in read.call_args_list] == [[0, 1], [4, 6], [2], [8, 9], [2]]
+    assert losses == [late.step(units, 0, 0) for units in steps]
+
+
+@pytest.mark.slow
+def test_a_stale_buffer_is_noticed(tmp_path):
+    with mock.patch.object(graphs, "_read_by_blocks", return_value=[]):
+        learner = learner_of(model_of("llama", tmp_path))
+    assert ["without CUDA graphs, because such a pass disagrees" in line for line in learner.said] == [True]
+    assert (learner.is_replayed, learner.packer.is_varlen) == (False, True)
+    assert_is_like_the_cpu(learner, batches_of(CHATS))
+
+
+@pytest.mark.slow
+def test_attention_across_examples_is_noticed(tmp_path):
+    def across(query, key, value, boundaries, *arguments):
+        starts = torch.full_like(boundaries.starts, query.shape[2])
+        starts[:1].zero_()
+        return varlen.attend_within(query, key, value, varlen.Boundaries(starts, query.shape[2]), *arguments)
+
+    with mock.patch.object(hf_network, "attend_within", across):
+        learner = learner_of(model_of("llama", tmp_path))
+    assert ["without variable-length attention, because such a pass" in line for line in learner.said] == [True]
+    assert (learner.is_replayed, learner.packer.is_varlen) == (True, False)
+    assert_is_like_the_cpu(learner, batches_of(CHATS))
+
+
+def test_a_model_that_waits_for_the_card_is_not_captured(tmp_path):
+    from atoll.node.models.transformer import SwiGLU
+
+    forward = SwiGLU.forward
+    with mock.patch.object(SwiGLU, "forward", lambda module, x: forward(module, x) * bool(x.isfinite().all())):
+        learner = learner_of(model_of("built-in", tmp_path))
+    assert ["without CUDA graphs, because operation not permitted" in line for line in learner.said] == [True]
+    assert_is_like_the_cpu(learner, batches_of(CHATS)[:1])
+
+
+@pytest.mark.parametrize("checkpointing", [False, True])
+def test_dropout_varies_between_replays_and_is_never_repeated_wrongly(checkpointing, tmp_path):
+    from atoll.node.models.transformer import SwiGLU
+
+    forward = SwiGLU.forward
+    with mock.patch.object(SwiGLU, "forward", lambda module, x: torch.dropout(forward(module, x), 0.3, True)):
+        learner = learner_of(model_of("built-in", tmp_path), checkpointing=checkpointing)
+        losses = {gradient_of(learner, CHATS.batch([0, 1]))[0] for _ in range(3)}
+    assert len(losses) == 3
+    assert learner.is_replayed != checkpointing
+    assert ["cannot repeat the dropout" in line for line in learner.said] == [True] * checkpointing
+
+
+def test_a_full_card_halves_the_passes_and_gives_up_the_graphs_before_it_checkpoints(tmp_path):
+    learner = learner_of(model_of("built-in", tmp_path), micro_batch=4)
+    tried = []
+    outputs_of = learner.model.outputs_of
+
+    def outputs_if_checkpointed(hidden, batch):
+        tried.append((batch.inputs.numel(), learner.is_replayed, learner.blocks.is_checkpointed))
+        if not learner.blocks.is_checkpointed:
+            raise torch.OutOfMemoryError("out of memory")
+        return outputs_of(hidden, batch)
+
+    learner.model.outputs_of = outputs_if_checkpointed
+    assert_is_like_the_cpu(learner, [CHATS.batch([8] * 4)])
+    replayed = [(size, True, False) for size in (256, 128, 64)]
+    assert tried[:5] == [*replayed, (64, False, False), (64, False, True)]
+
+
+def test_a_model_that_leaves_float16_leaves_its_graphs(tmp_path):
+    card.replace("float16")
+    learner = learner_of(model_of("built-in", tmp_path))
+    learner._leave_float16()
+    work = card.measure()
+    assert_is_like_the_cpu(learner, batches_of(CHATS)[:1])
+    assert (work.replays, set(work.flops)) == (0, {torch.float32})
