@@ -131,7 +131,6 @@ class DeviceModel(ABC):
             self._train_plainly()
             check = Check(self, self._on_notice)
             if self._may_fix_shapes():
-                self._on_prepare("capturing")
                 self._fix_shapes(check)
             if may_compile(self._options, self._spec, self.device):
                 self._compile_if_it_pays(check, steps)

@@ -361,6 +361,7 @@ class Learner(DeviceModel):
         return isinstance(self._network, Separable) and can_isolate(self.config)
 
     def _fix_shapes(self, check: Check) -> None:
+        self._on_prepare("capturing")
         # transformers builds a mask while it is captured, so its plain text gets flash attention only as a packed row.
         has_positions = self._has_examples or not isinstance(self.config, ModelConfig)
         has_kernel = has_varlen(self.device, self.dtype) and not getattr(self._network, "has_own_attention", False)

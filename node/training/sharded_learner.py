@@ -32,6 +32,7 @@ from .device_model import is_retryable, move_weights
 from .evaluate import predictions
 from .fallbacks import OVERFLOWS, Fallbacks
 from .learner import DevicePass, Learner
+from .passes.fast_paths import Check
 from .passes.packing import Packer
 from .passes.trial_passes import TrialPass
 from .rehearsal import MixedPass, Sequences
@@ -229,6 +230,10 @@ class ShardedLearner(Learner):
             raise
         self._sharded.take_gradients()
         return loss
+
+    def _fix_shapes(self, check: Check) -> None:
+        check.seconds_per_token()  # If the cards cannot communicate, a plain pass hangs, and no fast path is blamed.
+        super()._fix_shapes(check)
 
     def _economise(self) -> bool:
         # The other ranks may be waiting inside the pass, so the world has to be started again.

@@ -19,6 +19,9 @@ _kernels = []
 class Stream(contextlib.nullcontext):
     """A stream or an event. All work is done when it is submitted, so there is nothing to wait for."""
 
+    stream_id = device_index = 0
+    device_type = 1
+
     def __init__(self, *args, **kwargs):
         super().__init__()
 

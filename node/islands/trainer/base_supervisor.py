@@ -439,7 +439,8 @@ class BaseSupervisor(ABC):
         if not self._is_needed():
             self._write_off()
             return True
-        if self._preparing is not None:  # The next child starts at once, and does without it.
+        is_crowded_out = memory and restarts.has_trained  # An earlier child had room for the same work.
+        if self._preparing is not None and not is_crowded_out:  # The next child starts at once, and does without it.
             reason = str(failure).partition("\n")[0][:300]
             self._warn(self._blame(self._preparing, f"the trainer did not finish {self._preparing}: {reason}"))
             restarts.delay = 0.0

@@ -48,11 +48,15 @@ if TYPE_CHECKING:
     from ..encoding.device_replica import DeviceReplica
     from ..shared_memory import Counters
 
+SHORT_STEP = 0.5
+"""The seconds of a step in which orders wait, so that a short step sees the same weights in all its passes."""
+
 
 class Worker(BaseWorker):
     """The child's state: the learner, the leased sample units, and whether training is allowed."""
 
     learner: Learner
+    step_began = 0.0
 
     def __init__(self, setup: Setup, control: socket.socket, inbox: queue.SimpleQueue[ToChild]) -> None:
         super().__init__(setup, control)
@@ -166,6 +170,7 @@ class Worker(BaseWorker):
         upcoming = np.array(self.upcoming(), np.int64) if self.leased >= self.batch else None
         report = StepReport(self.memory, self.learner, len(units))
         self.is_in_step = True
+        self.step_began = time.monotonic()
         try:
             loss = self.learner.step(units, self.outer_step, report.steps_before, self.interrupt, upcoming)
         except _Dropped:
@@ -218,7 +223,7 @@ class Worker(BaseWorker):
         Raises:
             _Dropped: The lease of the step's samples was revoked.
         """
-        if self.inbox.empty():
+        if self.inbox.empty() or time.monotonic() - self.step_began < SHORT_STEP:
             return
         stop_clock(self.memory)
         try:

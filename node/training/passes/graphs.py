@@ -7,6 +7,7 @@ ones. The backward graph adds to the parameters' ``grad``, which must therefore 
 
 import contextlib
 import functools
+import gc
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
@@ -59,6 +60,7 @@ class Graphs:
         device = batches[0].inputs.device
         self._stream = _stream_of(device)
         self._pool = torch.cuda.graph_pool_handle()
+        gc.collect()  # What an earlier pass has left in a cycle would tie the gradients to the default stream.
         random_state = torch.cuda.get_rng_state(device)
         buffer = self._warm_up(batches[0])
         if is_checkpointed and not torch.equal(random_state, torch.cuda.get_rng_state(device)):
@@ -93,8 +95,11 @@ class Graphs:
     @contextlib.contextmanager
     def _capturing(self) -> Iterator[torch.cuda.CUDAGraph]:
         graph = torch.cuda.CUDAGraph()
-        # Another thread may be encoding a contribution meanwhile.
-        with torch.cuda.graph(graph, self._pool, self._stream, capture_error_mode="thread_local"):
+        with (
+            torch.cuda.stream(self._stream),  # A capture that fails at its end would leave its stream current.
+            # Another thread may be encoding a contribution meanwhile.
+            torch.cuda.graph(graph, self._pool, self._stream, capture_error_mode="thread_local"),
+        ):
             yield graph
 
     def outputs(self, batch: DeviceBatch) -> Outputs:
