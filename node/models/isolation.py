@@ -20,6 +20,9 @@ ISOLATING = (
 )  # fmt: skip
 """The ``model_type`` values for which transformers derives both the positions and every attention mask from
 ``position_ids``, and in which only attention mixes tokens. A test compares each with separate examples."""
+NEED_MASK = ("falcon", "nemotron", "phimoe", "qwen2_moe", "stablelm")
+"""Those among them that call torch's attention, but tell it neither the boundaries of examples nor their sliding
+window. The same test compares the others with ``varlen_attn``."""
 MULTIMODAL = ("gemma3", "gemma4", "llava", "mistral3")
 """The multimodal types that isolate examples if their language model does."""
 

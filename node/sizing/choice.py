@@ -34,6 +34,8 @@ class Workload:
     snapshot_share: float = 0.0
     is_batch_variable: bool = False
     """Whether a node may get a larger share than ``batch``, as in a run with ``round.nodes``."""
+    has_graphs: bool = False
+    """Whether a whole model on one card should have room for CUDA graphs. That never decides whether it fits."""
 
 
 @dataclass(frozen=True)
@@ -121,6 +123,7 @@ def _fit_on(run: Workload, shape: ModelShape, card: Hardware, limit: int | None,
         # The last stage starts a micro-batch's backward pass as soon as it has the loss.
         in_flight=min(run.in_flight, 1 if shape.has_head else -(-run.batch // size)),
         is_packed=shape.is_packed,
+        has_graphs=run.has_graphs and card.kind == "cuda" and shards == 1 and not run.in_flight,
         # A larger share takes several passes, and all but the first meet the gradients.
         batch=None if run.is_batch_variable else batch,
     )

@@ -69,6 +69,8 @@ class Settings:
     """The sequences of a step on one device. If one pass takes them all, no gradients exist during its forward pass."""
     has_bfloat16_base: bool = False
     """Whether frozen weights that would be float32 are held in bfloat16, by a card that cannot use float16."""
+    has_graphs: bool = False
+    """Whether CUDA graphs keep the memory of the blocks' passes, so that nothing else can reuse it."""
 
     @property
     def state_bits(self) -> int:
@@ -186,9 +188,10 @@ def device_memory(shape: ModelShape, settings: Settings) -> DeviceMemory:
         encoding = 4 * vectors * shape.trained / settings.shards + min(50 * shape.trained, ENCODING_TEMPORARIES)
     activations = activation_bytes(shape, settings)
     temporaries, gradients = _pass_temporaries(shape, settings), 4 * shape.trained // settings.shards
-    if settings.micro_batch == settings.batch:  # A slow step is still split, and its second half meets the gradients.
+    reusable = 0 if settings.has_graphs else activations
+    if settings.micro_batch == settings.batch and not settings.has_graphs:  # Rehearsal may still take a second pass.
         half = activation_bytes(shape, replace(settings, micro_batch=settings.micro_batch // 2))
-        activations = max(activations - gradients, half)
+        activations = reusable = max(activations - gradients, half)
     if settings.shards > 1:
         # FSDP holds the embeddings, the current block and the next one in full, with their gradients.
         gathered = shape.embeddings + 2 * (shape.total - shape.embeddings) // shape.layers
@@ -196,7 +199,9 @@ def device_memory(shape: ModelShape, settings: Settings) -> DeviceMemory:
     if spec.needs_whole_matrices:
         largest = 0 if shape.frozen else shape.width * shape.ffn
         each = 12 if element == 2 and not is_small and settings.shards == 1 else 20
-        temporaries = max(temporaries, each * min(max(MUON_AT_ONCE, largest), matrices) - activations)
+        temporaries = max(temporaries, each * min(max(MUON_AT_ONCE, largest), matrices) - reusable)
+    if settings.has_graphs:  # Their backward pass has temporaries of its own, and their output a buffer and a gradient.
+        temporaries += _backward_temporaries(shape, settings) + 8 * settings.micro_batch * shape.context * shape.width
     return DeviceMemory(
         weights=4 * shape.trained // settings.shards,
         frozen=_frozen_bytes(shape, 2 if settings.has_bfloat16_base else element, settings.shards),
@@ -225,12 +230,22 @@ def _pass_temporaries(shape: ModelShape, settings: Settings) -> int:
     loss = max(each * logits, element * logits + (4 + rounded) * head)
     if settings.chunked_loss and logits > LOGITS_AT_ONCE:
         loss = 4 * head + max(each * LOGITS_AT_ONCE, (4 + rounded) * head)
+    if settings.has_graphs:
+        return loss
     if settings.checkpointing:  # The activations include one block, which is recomputed only after the loss.
         loss -= tokens * _block_bytes(shape, settings)
+    return max(loss, _backward_temporaries(shape, settings))
+
+
+def _backward_temporaries(shape: ModelShape, settings: Settings) -> int:
+    """Return the most bytes beyond the activations that a block or the embedding needs."""
+    element = 4 if settings.precision == "float32" else 2
+    tokens = settings.micro_batch * shape.context
+    head = shape.vocab * shape.width if shape.has_head and not shape.frozen else 0
     block = tokens * max(2 * element * shape.ffn + 4 * shape.width, 8 * shape.stored_heads * shape.context)
     # A tied embedding's gradient is added to the head's. By then, the pass has freed its activations.
     embedding = 0 if shape.frozen else 12 * head if shape.embeddings == head else 4 * (head or shape.embeddings)
-    return max(loss, block, embedding - activation_bytes(shape, replace(settings, in_flight=0, recompute=False)))
+    return max(block, embedding - activation_bytes(shape, replace(settings, in_flight=0, recompute=False)))
 
 
 def activation_bytes(shape: ModelShape, settings: Settings) -> int:
@@ -307,10 +322,13 @@ def _candidates(wanted: Settings, allow_8bit: bool) -> Iterator[Settings]:
     chunked = wanted if wanted.in_flight else replace(wanted, chunked_loss=True)
     lighter = replace(chunked, encoding_vectors=0, recompute=wanted.in_flight > 1)
     checkpointed = replace(lighter, checkpointing=True)
-    for settings in (wanted, chunked, lighter, checkpointed):
-        yield from halvings(settings)
+    levels = [wanted, chunked, lighter, checkpointed]
     if allow_8bit:
-        yield from halvings(replace(checkpointed, optimizer_bits=8))
+        levels.append(replace(checkpointed, optimizer_bits=8))
+    for settings in levels:
+        yield from halvings(settings)
+        if settings.has_graphs:  # A model that fills the card gains less from them than a further saving would cost.
+            yield from halvings(replace(settings, has_graphs=False))
 
 
 def halvings(settings: Settings) -> Iterator[Settings]:

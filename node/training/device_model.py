@@ -53,7 +53,8 @@ MISSES_GROWTH = 100
 class DeviceModel(ABC):
     """Builds a model with the settings of a :class:`Fit`, makes its passes fast, and economises when memory runs out.
 
-    A subclass runs the passes. :class:`.learner.Learner` describes the arguments. ``steps`` are those of the whole run.
+    A subclass runs the passes. :class:`.learner.Learner` describes the arguments. ``tokens`` are about as
+    many as the whole run has for one trainer, without padding.
     """
 
     lengths: tuple[int, ...]
@@ -69,7 +70,7 @@ class DeviceModel(ABC):
         options: DeviceOptions,
         on_notice: Callable[[str], None],
         on_prepare: Callable[[Preparation], None],
-        steps: int,
+        tokens: float,
         apart: bool = False,
     ) -> None:
         self.inner, self.host, self.device = inner, torch.from_numpy(host), device
@@ -91,7 +92,7 @@ class DeviceModel(ABC):
         """The speed of a compiled trial pass relative to an uncompiled one."""
         self._told_misses = 0
         if may_compile(options, spec, device) or self._may_fix_shapes():
-            self._prepare(steps)
+            self._prepare(tokens)
 
     def _build(self, spec: ModelSpec, apart: bool) -> Network:
         """Set ``flat``, and return the model whose trained parameters are views into it."""
@@ -124,7 +125,7 @@ class DeviceModel(ABC):
     def _new_optimizer(self, bits: int) -> InnerOptimizer:
         return InnerOptimizer(self.model, self.inner, bits)
 
-    def _prepare(self, steps: int) -> None:
+    def _prepare(self, tokens: float) -> None:
         """Adopt the fast paths that agree with the plain one. If memory runs out, economise and begin again."""
 
         def adopt() -> None:
@@ -133,9 +134,9 @@ class DeviceModel(ABC):
             if self._may_fix_shapes():
                 self._fix_shapes(check)
             if may_compile(self._options, self._spec, self.device):
-                self._compile_if_it_pays(check, steps)
+                self._compile_if_it_pays(check, tokens)
 
-        with random_weights(self.model.named.values(), are_shared=getattr(self, "flat", None) is self.host):
+        with random_weights(self.model.named, are_shared=getattr(self, "flat", None) is self.host):
             try:
                 self._frugally(adopt)
             except ResourceError:  # Nothing fits, which the first step reports.
@@ -152,10 +153,10 @@ class DeviceModel(ABC):
     def _fix_shapes(self, check: Check) -> None:  # noqa: B027 - a stage's shapes are those of its lane
         """Adopt the fast paths that need fixed shapes."""
 
-    def _compile_if_it_pays(self, check: Check, steps: int) -> None:
+    def _compile_if_it_pays(self, check: Check, tokens: float) -> None:
         uncompiled = check.seconds_per_token()
-        tokens = steps * self.inner.batch * self._spec.config.context / self.fit.settings.shards
-        if not (self._options.compile or self.holds_on_any_rank(uncompiled * tokens > SHORT_RUN)):
+        seconds = uncompiled * tokens / self.fit.settings.shards
+        if not (self._options.compile or self.holds_on_any_rank(seconds > SHORT_RUN)):
             return
         self._on_prepare("compiling")
         all_lengths = self.lengths

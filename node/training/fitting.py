@@ -50,6 +50,7 @@ def fit_device(
     is_packed: bool = False,
     precision: Precision | None = None,
     is_batch_variable: bool = False,
+    has_graphs: bool = False,
     longest_pass: float | None = None,
 ) -> Fit:
     """Return the settings for training a model in the memory that is free on a device now.
@@ -74,7 +75,14 @@ def fit_device(
     card = Hardware(device.type, free, fastest, half=half, is_unified=is_unified(device))
     card = card.forced_to(precision, str(device))
     run = Workload(
-        inner.batch, inner.optimizer, micro_batch, in_flight, encoding_vectors, snapshot_share, is_batch_variable
+        inner.batch,
+        inner.optimizer,
+        micro_batch,
+        in_flight,
+        encoding_vectors,
+        snapshot_share,
+        is_batch_variable,
+        has_graphs,
     )
     found = choose_fit(run, shape, card, limit=limit, shards=shards)
     if found.is_refused:
@@ -113,4 +121,5 @@ def fit_with_options(
         in_flight=in_flight,
         precision=options.precision,
         is_batch_variable=options.is_batch_variable,
+        has_graphs=options.has_fixed_shapes,
     )

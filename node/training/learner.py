@@ -18,6 +18,7 @@ from atoll.node.data.tokens.token_mix import add_batch
 from atoll.node.data.units import Units
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import AnyModelConfig, InnerConfig, ModelConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.device_batch import DeviceBatch
 from atoll.node.models.isolation import can_isolate
 from atoll.node.models.loss import Adapted, loss_of_outputs, mixed_losses, scored_targets
@@ -90,7 +91,7 @@ class Learner(DeviceModel):
         micro_batch: The most full sequences in a forward pass. A pass may hold more short ones. A step's gradient
             always covers the whole batch.
         fragments: The number of fragments that the model is split into.
-        has_examples: Whether the sequences hold examples and padding, and not only plain text.
+        data: The ``[data]`` table, which tells whether the sequences hold examples and padding. None means plain text.
         apart: Whether to train on a copy of ``host`` even on a CPU.
         options: Which fast paths to try, and how much memory to plan for.
         fit: The settings to start with, instead of those that ``micro_batch`` and the free memory lead to.
@@ -123,7 +124,7 @@ class Learner(DeviceModel):
         device: str | torch.device = "auto",
         micro_batch: int | None = None,
         fragments: int = 1,
-        has_examples: bool = False,
+        data: DataConfig | None = None,
         apart: bool = False,
         options: DeviceOptions | None = None,
         fit: Fit | None = None,
@@ -136,8 +137,9 @@ class Learner(DeviceModel):
         self.inner_steps, self.rounds, self.fragments = inner_steps, rounds, fragments
         self.samples = ArraySamples(text, text[:0], model.context, model.seed) if isinstance(text, np.ndarray) else text
         self._micro_batch = fit.settings.micro_batch
-        self._has_examples = has_examples or fit.settings.is_packed
-        self._may_capture = fit.settings.shards == 1
+        data = data or DataConfig()
+        self._has_examples = data.packing is not None or fit.settings.is_packed
+        self._may_capture = fit.settings.has_graphs
         self.tokens_per_step = inner.batch * model.context
         self.lengths = lengths_of_passes(options, spec, device)
         self._has_balancing_loss = bool(getattr(model, "router_aux_loss_coef", None))
@@ -145,7 +147,8 @@ class Learner(DeviceModel):
         self._base = BaseStates()
         self.consecutive_skips = 0
         """The number of consecutive steps that were skipped because their gradients were not finite."""
-        super().__init__(spec, inner, host, device, fit, options, on_notice, on_prepare, inner_steps * rounds, apart)
+        tokens = inner_steps * rounds * self.tokens_per_step * (data.fill or 1.0)
+        super().__init__(spec, inner, host, device, fit, options, on_notice, on_prepare, tokens, apart)
 
     @property
     def text(self) -> NDArray[np.integer]:
@@ -284,7 +287,9 @@ class Learner(DeviceModel):
         packer = self._packer_for(batch)
         passes = []
         for part, rehearsed in (part for group in groups for part in self._passes(group, packer)):
-            states = self._base.of(rehearsed).to(self.device, non_blocking=True) if rehearsed else None
+            states = self._base.of(rehearsed) if rehearsed else None
+            if states is not None:
+                states = (states if packer is None else states.pin_memory()).to(self.device, non_blocking=True)
             passes.append(DevicePass(part.to(self.device), packer is not None, states))
         # A lane cannot tell a mask that keeps everything from none, and must round in the same way.
         mask = groups[0].batch.mask
@@ -364,8 +369,8 @@ class Learner(DeviceModel):
         self._on_prepare("capturing")
         # transformers builds a mask while it is captured, so its plain text gets flash attention only as a packed row.
         has_positions = self._has_examples or not isinstance(self.config, ModelConfig)
-        has_kernel = has_varlen(self.device, self.dtype) and not getattr(self._network, "has_own_attention", False)
-        if has_kernel and has_positions:
+        has_kernel = has_varlen(self.device, self.dtype) and not getattr(self._network, "needs_mask", False)
+        if has_positions and not self.holds_on_any_rank(not has_kernel):
             packer = self._packer(has_positions=True, is_varlen=True)
             self.packer = packer._replace(is_varlen=False)  # The plain pass has the same row, with a mask.
             use_varlen = partial(setattr, self, "packer", packer)
@@ -456,18 +461,22 @@ class Learner(DeviceModel):
     def _hold_less(self) -> bool:
         if self.micro_batch == 1:
             return False
-        self._micro_batch = (self.micro_batch + 1) // 2
+        self._resize((self.micro_batch + 1) // 2)
+        return True
+
+    def _resize(self, micro_batch: int) -> None:
+        self._micro_batch = micro_batch
         self._graphs = None
         self._upcoming = None
         if self.packer is not None:
             self.packer = self._packer(has_positions=self.packer.has_positions, is_varlen=self.packer.is_varlen)
-        return True
 
     def _stop_replaying(self) -> bool:
         if not self.is_replayed:
             return False
         self._release_graphs()
         self._may_capture = False
+        self._resize(self.fit.settings.micro_batch)  # It may have been halved only for the graphs.
         return True
 
     def _leave_float16(self) -> None:

@@ -111,7 +111,9 @@ class StageLearner(DeviceModel):
         self._losses: list[Tensor] = []
         self._reached: set[int] = set()
         """The ids of the parameters whose gradients include the micro-batch of the current backward pass."""
-        super().__init__(spec, inner, host, device, fit, options, on_notice, on_prepare, steps)
+        super().__init__(
+            spec, inner, host, device, fit, options, on_notice, on_prepare, steps * shape.batch * shape.context
+        )
         reach = self._reached.add  # A hook that refers to its parameter would keep it alive for ever.
         for parameter in self.optimizer.parameters:
             parameter.register_post_accumulate_grad_hook(lambda p: reach(id(p)))  # type: ignore[no-untyped-call]

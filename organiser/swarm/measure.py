@@ -53,7 +53,7 @@ def measure(
         samples,
         host,
         device=device,
-        has_examples=config.packing is not None,
+        data=config,
         options=DeviceOptions(has_fixed_shapes=True),
     )
     units = np.arange(inner.batch, dtype=np.int64)

@@ -11,6 +11,7 @@ from atoll.node.data.samples import ArraySamples, Rehearsed
 from atoll.node.models import varlen
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.huggingface import hf_network
 from atoll.node.training.fitting import fit_device
 from atoll.node.training.learner import Learner
@@ -36,7 +37,7 @@ def model_of(family, folder, **settings):
 
 def learner_of(model, samples=CHATS, device=CUDA, micro_batch=3, **changes):
     spec, inner, said = spec_of(model), InnerConfig(optimizer="adamw", batch=micro_batch, warmup=0), []
-    fit = fit_device(spec, inner, device)
+    fit = fit_device(spec, inner, device, has_graphs=True)
     weights = spec.initial()
     weights += np.random.default_rng(0).normal(0, 0.05, len(weights))  # New adapters would hide half of the gradient.
     learner = Learner(
@@ -49,7 +50,7 @@ def learner_of(model, samples=CHATS, device=CUDA, micro_batch=3, **changes):
         device=device,
         options=DeviceOptions(has_fixed_shapes=True),
         fit=replace(fit, settings=replace(fit.settings, **changes)),
-        has_examples=samples is not PLAIN_TEXT,
+        data=None if samples is PLAIN_TEXT else DataConfig.model_construct(packing="single"),
         on_notice=said.append,
     )
     learner.load()
@@ -148,6 +149,14 @@ def test_attention_across_examples_is_noticed(tmp_path):
     assert_is_like_the_cpu(learner, batches_of(CHATS))
 
 
+@pytest.mark.slow
+def test_a_model_that_ignores_the_boundaries_is_noticed(tmp_path):
+    with mock.patch.object(hf_network, "NEED_MASK", ()):
+        learner = learner_of(model_of("stablelm", tmp_path))
+    assert ["without variable-length attention" in line for line in learner.said] == [True]
+    assert_is_like_the_cpu(learner, batches_of(CHATS)[:2])
+
+
 def test_a_model_that_waits_for_the_card_is_not_captured(tmp_path):
     from atoll.node.models.transformer import SwiGLU
 
@@ -185,7 +194,8 @@ def test_a_full_card_halves_the_passes_and_gives_up_the_graphs_before_it_checkpo
     learner.model.outputs_of = outputs_if_checkpointed
     assert_is_like_the_cpu(learner, [CHATS.batch([8] * 4)])
     replayed = [(size, True, False) for size in (256, 128, 64)]
-    assert tried[:5] == [*replayed, (64, False, False), (64, False, True)]
+    eager = [(size, False, False) for size in (256, 128, 64)]
+    assert tried[:7] == [*replayed, *eager, (64, False, True)]
 
 
 def test_a_model_that_leaves_float16_leaves_its_graphs(tmp_path):

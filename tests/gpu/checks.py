@@ -113,7 +113,7 @@ def test_fast_paths(kind, is_compiled, tmp_path, monkeypatch, note):
         model = pinned(tiny_models.write_model(tmp_path / "model"), lora_rank=8, context=64)
         samples = ChatSamples(CHATS, 64)
     spec, inner, said = spec_of(model), InnerConfig(batch=16), []
-    fit = fit_device(spec, inner, place, is_packed=kind == "lora")
+    fit = fit_device(spec, inner, place, is_packed=kind == "lora", has_graphs=True)
     learner = Learner(
         model,
         inner,

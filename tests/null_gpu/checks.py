@@ -218,7 +218,17 @@ def test_a_pass_is_two_graphs_with_fused_attention(kind, is_packed, is_checkpoin
     assert learner.packer.is_varlen == (is_packed and UNMASKED == FLASH)
     assert any(UNMASKED in name for name in at_the_start)
     assert work.launches() < 100, work.kernels
-    assert work.reserved <= 1.1 * learner.fit.memory.total
+    assert work.reserved <= learner.fit.memory.total
+
+
+@pytest.mark.parametrize(("name", "layers", "limit"), [("150m", None, 13.8e9), ("1b", 6, 10.5e9), ("1b", 6, 9.6e9)])
+def test_the_graphs_fit_into_the_memory_that_was_calculated(name, layers, limit, tmp_path):
+    model = steps.model_named(name, tmp_path, layers)
+    cap_allocator(CUDA, int(limit))
+    learner = steps.new_learner(model, 8, is_fixed=True, optimizer="muon", limit=int(limit), is_batch_variable=True)
+    steps.counted(steps.step_of(learner))
+    planned = learner.fit.settings
+    assert (learner.micro_batch, learner.is_replayed) == (planned.micro_batch, planned.has_graphs)
 
 
 def checkpointing(*arguments, **options):

@@ -13,6 +13,7 @@
 #include <map>
 #include <mutex>
 #include <string>
+#include <utility>
 
 namespace {
 
@@ -78,6 +79,7 @@ struct Card {
   size_t used = CONTEXT_BYTES;
   void* captured_stream = nullptr;
   unsigned long long captures = 0;
+  bool is_capture_spoilt = false;
 };
 
 // Libraries register kernels before static objects are built, and free memory after they are destroyed.
@@ -93,6 +95,12 @@ int count(const char* name) {
 }
 
 bool is_capturing(void* stream) { return stream && stream == card().captured_stream; }
+
+// A captured kernel does not run, so a real driver refuses to wait for it, and then to end the capture.
+int spoil_capture() {
+  card().is_capture_spoilt = true;
+  return cudaErrorStreamCaptureUnsupported;
+}
 
 int launch(const void* kernel) { return count(card().kernel_names[kernel]); }
 
@@ -183,7 +191,10 @@ SUCCEEDS(cudaDeviceGetStreamPriorityRange, (int* least, int* most), *least = 0; 
 // --- graphs
 
 SUCCEEDS(cudaStreamBeginCapture, (void* stream), card().captured_stream = stream; card().captures++)
-SUCCEEDS(cudaStreamEndCapture, (void*, void** graph), card().captured_stream = nullptr; *graph = &card())
+SUCCEEDS(cudaStreamEndCapture, (void*, void** graph),
+  card().captured_stream = nullptr;
+  if (std::exchange(card().is_capture_spoilt, false)) return cudaErrorStreamCaptureInvalidated;
+  *graph = &card())
 SUCCEEDS(cudaStreamIsCapturing, (void* stream, int* status), *status = is_capturing(stream))
 SUCCEEDS(cudaStreamGetCaptureInfo, (void* stream, int* status, unsigned long long* id),
   *status = is_capturing(stream);
@@ -192,9 +203,8 @@ SUCCEEDS(cudaGraphGetNodes, (void*, void*, size_t* nodes), *nodes = 1)
 GIVES(cudaGraphInstantiateWithFlags, void*, &card())
 GIVES(cudaGraphInstantiate, void*, &card())
 COUNTED(cudaGraphLaunch)
-// A captured kernel does not run, so a real driver refuses to wait for it.
-SUCCEEDS(cudaStreamSynchronize, (void* stream), if (is_capturing(stream)) return cudaErrorStreamCaptureUnsupported)
-SUCCEEDS(cudaDeviceSynchronize, (), if (card().captured_stream) return cudaErrorStreamCaptureUnsupported)
+SUCCEEDS(cudaStreamSynchronize, (void* stream), if (is_capturing(stream)) return spoil_capture())
+SUCCEEDS(cudaDeviceSynchronize, (), if (card().captured_stream) return spoil_capture())
 
 // --- kernels
 

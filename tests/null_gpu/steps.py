@@ -14,6 +14,7 @@ import torch
 from atoll.node.models import stage_network
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, ModelConfig
+from atoll.node.models.data_config import DataConfig
 from atoll.node.models.huggingface import hf_loading, hf_network
 from atoll.node.training.fitting import fit_device
 from atoll.node.training.learner import Learner
@@ -134,11 +135,12 @@ def new_learner(
     torch.cuda.empty_cache()
     spec = spec_of(model)
     inner = InnerConfig(optimizer=optimizer, batch=batch)
-    fit = fit_device(spec, inner, CUDA, **fitting)
+    fit = fit_device(spec, inner, CUDA, has_graphs=is_fixed, **fitting)
     samples = Examples(model.context, 4 if fit.settings.is_packed else 0)
     weights = np.zeros(spec.parameters, np.float32)
     options = DeviceOptions(compile=compile, has_fixed_shapes=is_fixed)
-    more = {"fit": fit, "options": options, "on_notice": on_notice, "has_examples": has_examples}
+    data = DataConfig.model_construct(packing="single") if has_examples else None
+    more = {"fit": fit, "options": options, "on_notice": on_notice, "data": data}
     return Learner(model, inner, 100, 1, samples, weights, device=CUDA, **more)
 
 

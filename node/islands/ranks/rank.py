@@ -86,7 +86,7 @@ def sharded_learner(
         fallbacks=rank.fallbacks,
         host_memory=available(),
         fragments=setup.fragments,
-        has_examples=DataConfig.from_table(setup.data).packing is not None,
+        data=DataConfig.from_table(setup.data),
         options=setup.options,
         on_notice=on_notice,
         on_prepare=on_prepare,

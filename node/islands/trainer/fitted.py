@@ -51,6 +51,7 @@ def fit_trainer(
             is_packed=DataConfig.from_table(setup.data).is_packed,
             precision=setup.options.precision,
             is_batch_variable=setup.options.is_batch_variable,
+            has_graphs=setup.options.has_fixed_shapes,
             longest_pass=None if in_flight else min(LONGEST_PASS, LONGEST_TIMEOUTS * setup.options.silence),
         )
     except DoesNotFit as error:

@@ -125,7 +125,7 @@ class Worker(BaseWorker):
                 device=str(place),
                 micro_batch=setup.micro_batch,
                 fragments=setup.fragments,
-                has_examples=DataConfig.from_table(setup.data).packing is not None,
+                data=DataConfig.from_table(setup.data),
                 apart=apart,
                 options=setup.options,
                 fit=fit,

@@ -12,7 +12,7 @@ from atoll.protocol.base.errors import ConfigError
 from atoll.protocol.diloco.initial_weights import TensorSpec
 
 from ..device_batch import DeviceBatch, select
-from ..isolation import is_isolating
+from ..isolation import NEED_MASK, is_isolating
 from ..network import Balancing, ChunkedHead, NextLogits, Outputs, chunk_rows, groups_cost_memory, linear_head, views_of
 from ..varlen import Boundaries, attend_within
 from .balancing import balancing_losses, has_balancing_loss
@@ -67,16 +67,18 @@ class HFNetwork(nn.Module):
         return self.model(input_ids=tokens, use_cache=False, **options).logits
 
     @property
-    def has_own_attention(self) -> bool:
-        """Whether the model does not call torch's attention, and so knows no ``boundaries``."""
-        return self.model.config.get_text_config()._attn_implementation != "sdpa"
+    def needs_mask(self) -> bool:
+        """Whether only a mask can keep examples apart, and not their ``boundaries``."""
+        config = self.model.config.get_text_config()
+        return config._attn_implementation != "sdpa" or config.model_type in NEED_MASK
 
     def _options(self, batch: DeviceBatch) -> dict[str, Any]:
         options = position_inputs(self._settings, batch.positions)
         if batch.boundaries is None:
             return options
         # transformers hands on a mask of four dimensions as it is, and would otherwise build one of time² elements.
-        unused = torch.ones(1, 1, 1, 1, dtype=torch.bool, device=self._device)
+        # A model that used this one would give NaN, which is noticed, instead of seeing later tokens.
+        unused = torch.full((1, 1, 1, 1), torch.nan, device=self._device)
         return options | {"attention_mask": unused, "boundaries": batch.boundaries}
 
     def outputs(self, batch: DeviceBatch) -> Outputs:

@@ -181,7 +181,7 @@ def _measure(order: _Order) -> Measurement:
     from atoll.node.sizing.device import DoesNotFit, device_memory
     from atoll.node.sizing.shape import ModelShape
     from atoll.node.training.device import choose_device, describe_devices, release_cache
-    from atoll.node.training.fitting import fit_device
+    from atoll.node.training.fitting import fit_with_options
     from atoll.node.training.learner import Learner, default_threads
 
     # This comes before the process has a context on the card, so that the context counts as used.
@@ -193,7 +193,7 @@ def _measure(order: _Order) -> Measurement:
     if device.type == "cpu":
         keep_freed_memory(-1)
     try:
-        fit = fit_device(spec, inner, device, limit=order.options.memory, precision=order.options.precision)
+        fit = fit_with_options(spec, inner, device, order.options, None)
     except DoesNotFit as error:  # Its advice is for a node that wants to join a run.
         raise ResourceError(f"{str(error).partition('; ')[0]}; choose a smaller --preset") from None
     fit = replace(fit, settings=replace(fit.settings, checkpointing=fit.settings.checkpointing or order.checkpointing))

@@ -95,12 +95,15 @@ class Graphs:
     @contextlib.contextmanager
     def _capturing(self) -> Iterator[torch.cuda.CUDAGraph]:
         graph = torch.cuda.CUDAGraph()
-        with (
-            torch.cuda.stream(self._stream),  # A capture that fails at its end would leave its stream current.
-            # Another thread may be encoding a contribution meanwhile.
-            torch.cuda.graph(graph, self._pool, self._stream, capture_error_mode="thread_local"),
-        ):
-            yield graph
+        try:
+            with (
+                torch.cuda.stream(self._stream),  # A capture that fails at its end would leave its stream current.
+                # Another thread may be encoding a contribution meanwhile.
+                torch.cuda.graph(graph, self._pool, self._stream, capture_error_mode="thread_local"),
+            ):
+                yield graph
+        except RuntimeError as error:  # The end of a spoilt capture fails too, without naming the cause.
+            raise error.__context__ or error from None
 
     def outputs(self, batch: DeviceBatch) -> Outputs:
         """Replay the forward pass for a batch of a captured shape. Its backward pass must come before the next one."""

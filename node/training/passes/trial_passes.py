@@ -1,7 +1,7 @@
 """The passes with which a model is compiled, and compared with its plain form."""
 
 import contextlib
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -68,23 +68,23 @@ def compared_passes(passes: Sequence[TrialPass], context: int) -> list[TrialPass
 
 
 @contextlib.contextmanager
-def random_weights(parameters: Collection[torch.Tensor], *, are_shared: bool) -> Iterator[None]:
+def random_weights(named: Mapping[str, torch.Tensor], *, are_shared: bool) -> Iterator[None]:
     """Give parameters random values for a while, because any two passes would agree on zeros, or on new adapters.
 
     Parameters that ``are_shared`` with another process get other memory meanwhile. The others are zero afterwards.
     """
-    kept = [parameter.data for parameter in parameters]
-    for parameter in parameters:
+    kept = [parameter.data for parameter in named.values()]
+    for name, parameter in named.items():
         if are_shared:
             parameter.data = torch.empty_like(parameter)
-        if parameter.dim() > 1:
+        if parameter.dim() > 1 or name.endswith("bias"):  # Large biases would make all tokens look alike.
             parameter.detach().normal_(std=0.02)
         else:
             parameter.detach().fill_(1.0)
     try:
         yield
     finally:
-        for parameter, data in zip(parameters, kept, strict=True):
+        for parameter, data in zip(named.values(), kept, strict=True):
             if are_shared:
                 parameter.data = data
             else:

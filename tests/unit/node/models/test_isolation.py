@@ -3,6 +3,8 @@
 import copy
 import json
 from dataclasses import replace
+from itertools import pairwise
+from unittest import mock
 
 import msgspec
 import numpy as np
@@ -15,6 +17,7 @@ from atoll.node.data.samples import PADDING, Batch
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig
 from atoll.node.models.data_config import DataConfig
+from atoll.node.models.huggingface import hf_network
 from atoll.node.models.huggingface.balancing import has_balancing_loss
 from atoll.node.models.huggingface.hf_loading import trained_parameters
 from atoll.node.models.huggingface.hf_network import HFNetwork
@@ -22,11 +25,15 @@ from atoll.node.models.isolation import ISOLATING, MULTIMODAL, can_isolate, is_i
 from atoll.node.models.loss import next_token_loss
 from atoll.node.models.staged import FAMILIES
 from atoll.node.sizing.device import Settings, activation_bytes
+from atoll.node.sizing.passes import PassShape
 from atoll.node.sizing.shape import ModelShape
 from atoll.node.training.device_model import to_device
 from atoll.node.training.evaluate import Evaluator
 from atoll.node.training.learner import Learner
 from atoll.node.training.options import DeviceOptions
+from atoll.node.training.passes import packing
+from atoll.node.training.passes.packing import Packer
+from atoll.node.training.rehearsal import Sequences
 from atoll.organiser.drafts.tables import Tables
 from atoll.protocol.base.errors import ConfigError, PeerMisbehaved
 from atoll.protocol.diloco.initial_weights import TensorSpec
@@ -100,7 +107,7 @@ def test_a_batch_never_predicts_padding_or_across_examples_and_still_unpacks_in_
     "family", [name if name in QUICK else pytest.param(name, marks=pytest.mark.slow) for name in ISOLATING + MULTIMODAL]
 )
 @pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated")
-def test_a_packed_batch_has_the_loss_and_gradients_of_separate_examples(family):
+def test_a_packed_batch_has_the_loss_and_gradients_of_separate_examples(family, monkeypatch):
     model = model_of(family)
     network = network_of(model).eval()
     expected = with_gradients(separate_loss(model, BATCH), trained_parameters(model))
@@ -108,6 +115,22 @@ def test_a_packed_batch_has_the_loss_and_gradients_of_separate_examples(family):
     with torch.no_grad():
         batch = to_device(BATCH, CPU)
         assert (network(batch.inputs) - network(batch.inputs, batch.positions)).abs().max() > 1e-3
+    if not network.needs_mask:
+        monkeypatch.setattr(hf_network, "attend_within", attend_within)
+        packer = Packer([PassShape(1, 80)], 16, has_positions=True, is_varlen=True)
+        with mock.patch.object(packing, "TOKENS_PER_EXAMPLE", 1):
+            ((row, _),) = packer.passes(Sequences.of_trained(BATCH, ()))
+        assert_same(with_gradients(next_token_loss(network, row), network.named), expected)
+
+
+def attend_within(query, key, value, boundaries, scale, window):
+    """Compute what ``varlen_attn`` does, one example at a time."""
+    outputs = []
+    for start, stop in pairwise(boundaries.starts.unique().tolist()):
+        mask = torch.ones(stop - start, stop - start, dtype=torch.bool).tril().triu(1 - (window or stop))
+        parts = (part[:, :, start:stop] for part in (query, key, value))
+        outputs.append(torch.nn.functional.scaled_dot_product_attention(*parts, mask, scale=scale, enable_gqa=True))
+    return torch.cat(outputs, dim=2).transpose(1, 2).contiguous()
 
 
 @pytest.mark.long_after(2)
