@@ -6,7 +6,6 @@ import importlib.util
 import json
 import os
 import sys
-import threading
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -94,15 +93,12 @@ def _results(folder: Path, record: dict[str, Any], tasks: list[Any], limit: int 
     import lm_eval
     from lm_eval.models.huggingface import HFLM
     from lm_eval.tasks import TaskManager
-    from tqdm import tqdm
     from transformers import AutoTokenizer
 
     from atoll.node.hub.session import adapt_session
     from atoll.node.training.device import choose_device
     from atoll.organiser.exports.model_card import loader_of
 
-    # tqdm's own lock is a semaphore, which Python reports as leaked because atoll skips the interpreter's shutdown.
-    tqdm.set_lock(threading.RLock())
     adapt_session()
     _, class_name = loader_of({"multimodal": False} | record)
     loader = getattr(importlib.import_module(record["format"]), class_name)

@@ -110,6 +110,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
             os.environ.update(small_pools())
             hub_code.forbid()
             torch_kernels.use_built_in()
+            # A library's lock, such as tqdm's, outlives the quick exit below. Python removes it, but calls it a leak.
+            os.environ["PYTHONWARNINGS"] = os.environ.get("PYTHONWARNINGS", "") + ",ignore:resource_tracker"
         if early.command(given) not in PEERS:
             gc.set_threshold(OBJECTS_PER_COLLECTION)
         suspend_children_too()

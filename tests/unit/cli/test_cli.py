@@ -82,6 +82,17 @@ def test_only_a_command_that_is_no_peer_collects_garbage_rarely(command: str, is
     assert subprocess.run([sys.executable, "-c", code, command], check=False).returncode == 10 + is_rare
 
 
+@pytest.mark.slow
+def test_a_lock_of_a_library_is_not_reported_as_leaked() -> None:
+    code = (
+        "import multiprocessing, threading; from atoll import __main__ as program; locks = [];"
+        "threading.Thread(target=threading.Event().wait).start();"
+        "program.run = lambda *_: locks.append(multiprocessing.get_context('forkserver').Lock()) or 0; program.main([])"
+    )
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert done.stderr == ""
+
+
 def test_help_imports_nothing_heavy() -> None:
     code = (
         "import sys; from atoll.__main__ import run; code = run(['--help']);"
