@@ -200,8 +200,8 @@ def device_memory(shape: ModelShape, settings: Settings) -> DeviceMemory:
         largest = 0 if shape.frozen else shape.width * shape.ffn
         each = 12 if element == 2 and not is_small and settings.shards == 1 else 20
         temporaries = max(temporaries, each * min(max(MUON_AT_ONCE, largest), matrices) - reusable)
-    if settings.has_graphs:  # Their backward pass has temporaries of its own, and their output a buffer and a gradient.
-        temporaries += _backward_temporaries(shape, settings) + 8 * settings.micro_batch * shape.context * shape.width
+    if settings.has_graphs:
+        temporaries += _graph_temporaries(shape, settings)
     return DeviceMemory(
         weights=4 * shape.trained // settings.shards,
         frozen=_frozen_bytes(shape, 2 if settings.has_bfloat16_base else element, settings.shards),
@@ -234,18 +234,24 @@ def _pass_temporaries(shape: ModelShape, settings: Settings) -> int:
         return loss
     if settings.checkpointing:  # The activations include one block, which is recomputed only after the loss.
         loss -= tokens * _block_bytes(shape, settings)
-    return max(loss, _backward_temporaries(shape, settings))
-
-
-def _backward_temporaries(shape: ModelShape, settings: Settings) -> int:
-    """Return the most bytes beyond the activations that a block or the embedding needs."""
-    element = 4 if settings.precision == "float32" else 2
-    tokens = settings.micro_batch * shape.context
-    head = shape.vocab * shape.width if shape.has_head and not shape.frozen else 0
-    block = tokens * max(2 * element * shape.ffn + 4 * shape.width, 8 * shape.stored_heads * shape.context)
     # A tied embedding's gradient is added to the head's. By then, the pass has freed its activations.
     embedding = 0 if shape.frozen else 12 * head if shape.embeddings == head else 4 * (head or shape.embeddings)
-    return max(block, embedding - activation_bytes(shape, replace(settings, in_flight=0, recompute=False)))
+    embedding -= activation_bytes(shape, replace(settings, in_flight=0, recompute=False))
+    return max(loss, _block_temporaries(shape, settings), embedding)
+
+
+def _block_temporaries(shape: ModelShape, settings: Settings) -> int:
+    """Return the most bytes beyond the activations that a block's backward pass needs."""
+    element = 4 if settings.precision == "float32" else 2
+    tokens = settings.micro_batch * shape.context
+    return tokens * max(2 * element * shape.ffn + 4 * shape.width, 8 * shape.stored_heads * shape.context)
+
+
+def _graph_temporaries(shape: ModelShape, settings: Settings) -> int:
+    """Return the bytes beyond the activations that CUDA graphs keep to themselves."""
+    output = 8 * settings.micro_batch * shape.context * shape.width  # A buffer and its gradient.
+    embedding = 0 if shape.frozen else 4 * shape.vocab * shape.width  # Its gradient fits into no freed activation.
+    return _block_temporaries(shape, settings) + embedding + output
 
 
 def activation_bytes(shape: ModelShape, settings: Settings) -> int:
