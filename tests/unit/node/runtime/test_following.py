@@ -183,7 +183,8 @@ def live(first, tmp_path, monkeypatch):
 
 def test_the_trainer_and_its_optimizer_state_last_as_long_as_they_can(live, first):
     async def owner(steer, short, calls):
-        assert await steer("set", inner=first.inner | {"lr": 0.5, "batch": 7}) == "change train"
+        assert await steer("set", inner=first.inner | {"lr": 0.5}) == "change train"
+        assert await steer("set", inner=first.inner | {"batch": 7}) == "end start load train"  # It sizes the passes.
         assert await steer("rewind") == "reset train"
         assert await steer("pause") == "end"
         assert await steer("resume") == "start load train"
