@@ -92,7 +92,8 @@ def matching_build(version: str, driver: str, capability: tuple[int, int] | None
 
 def missing_build_tools(kind: str) -> tuple[str, str] | None:
     """Return what ``torch.compile`` lacks on a kind of device, and the fix. Triton builds C, and a CPU needs C++."""
-    variable, compilers = ("CC", ("gcc", "clang")) if kind == "cuda" else ("CXX", ("g++", "clang++"))
+    variable = "CC" if kind == "cuda" else "CXX"
+    compilers = ("gcc", "clang") if kind == "cuda" else ("g++", "clang++")
     missing = {}
     if variable not in os.environ and not any(map(shutil.which, compilers)):
         missing[compilers[0]] = compilers[0]
