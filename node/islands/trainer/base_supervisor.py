@@ -293,7 +293,10 @@ class BaseSupervisor(ABC):
                 kind = self._preparing = message.task
                 text_size = 0
                 patience = COMPILE_TIMEOUT
-                self._log(message.task, {"background": False} if message.task == "compiling" else {})
+                if message.task == "compiling":
+                    self._log("compiling", {"background": False})
+                else:
+                    self._log("capturing", {})
             elif isinstance(message, Ready):
                 self._preparing = None
                 if message.fitted.get("compiled"):
