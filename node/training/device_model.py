@@ -324,6 +324,33 @@ class DeviceModel(ABC):
             self.optimizer.reset()
         return fits
 
+    def _configure(self, inner: InnerConfig, *, reset: bool) -> None:
+        """Continue with the settings of a new phase, whose optimizer is the same. ``reset`` drops its state."""
+        self.inner = inner
+        self.optimizer.configure(inner)
+        if reset:
+            self.optimizer.reset()
+
+    @property
+    def _scale(self) -> float:
+        """The factor by which the gradients are too large."""
+        return 1.0 if self.loss_scale is None else self.loss_scale.value
+
+    def _update(self, progress: float, norm: float) -> bool:
+        """Apply the gradient, whose ``norm`` includes the loss scale. Return False if it is not finite, and skipped."""
+        if not self.optimizer.step(progress, self._scale, norm):
+            return False
+        self._has_stepped = True
+        if self.loss_scale is not None:
+            self.loss_scale.count_step()
+        return True
+
+    def _answer_overflow(self, *, is_scaled: bool = True) -> None:
+        """Lower the loss scale of float16, or continue in float32 if that cannot help the values that overflowed."""
+        assert self.loss_scale is not None
+        if not (is_scaled and self.loss_scale.lower()):
+            self._leave_float16()
+
     def _frugally[T](self, work: Callable[[], T]) -> T:
         """Return the result of ``work``, which starts again with more frugal settings whenever memory runs out.
 

@@ -172,12 +172,10 @@ class Learner(DeviceModel):
         """Continue with the settings of a new phase, whose optimizer is the same. ``reset`` drops its state."""
         self.tokens_per_step = inner.batch * self._spec.config.context
         self._upcoming = None
-        self.inner, self.inner_steps, self.rounds, self.fragments = inner, inner_steps, rounds, fragments
+        self.inner_steps, self.rounds, self.fragments = inner_steps, rounds, fragments
         if samples is not None:
             self.samples = samples
-        self.optimizer.configure(inner)
-        if reset:
-            self.optimizer.reset()
+        self._configure(inner, reset=reset)
 
     def progress(self, outer_step: int, steps: int) -> float:
         """Return the run's progress, from 0 to 1, at ``steps`` inner steps after ``outer_step``."""
@@ -216,16 +214,10 @@ class Learner(DeviceModel):
         self.tokens_per_step = len(batch.tokens) * self._spec.config.context
         while True:
             loss, norm = self._frugally(lambda: self._gradient(batch, between, upcoming))
-            progress, scale = self.progress(outer_step, steps), self.loss_scale
-            is_finite = self.optimizer.step(progress, 1.0 if scale is None else scale.value, norm)
-            if scale is None:
+            is_finite = self._update(self.progress(outer_step, steps), norm)
+            if is_finite or self.loss_scale is None:
                 break
-            if is_finite:
-                scale.count_step()
-                break
-            if not scale.lower():
-                self._leave_float16()
-        self._has_stepped = True
+            self._answer_overflow()
         self.consecutive_skips = 0 if is_finite else self.consecutive_skips + 1
         return loss
 
@@ -256,7 +248,7 @@ class Learner(DeviceModel):
                 elif len(passes) > 1:
                     loss = loss * (len(part.batch.inputs) / sequences)
                 objective = loss if rehearsed is None else loss + cast(Rehearsed, batch.rehearsed).weight * rehearsed
-                scaled = objective if self.loss_scale is None else objective * self.loss_scale.value
+                scaled = objective if self.loss_scale is None else objective * self._scale
                 scaled.backward()  # type: ignore[no-untyped-call]
                 total += loss.detach()
             results = torch.stack([total, self.optimizer.norm()])

@@ -170,11 +170,9 @@ class StageLearner(DeviceModel):
         self, inner: InnerConfig, inner_steps: int, rounds: int, fragments: int, samples: Samples | None, *, reset: bool
     ) -> None:
         """See :meth:`.learner.Learner.change`. The batch must stay the same."""
-        self.inner, self._samples = inner, samples
+        self._samples = samples
         self._progress = partial(progress_of_run, inner_steps=inner_steps, rounds=rounds, fragments=fragments)
-        self.optimizer.configure(inner)
-        if reset:
-            self.optimizer.reset()
+        self._configure(inner, reset=reset)
 
     def read(self, units: Sequence[int]) -> list[bytes]:
         assert self._samples is not None
@@ -239,15 +237,7 @@ class StageLearner(DeviceModel):
         return float(torch.linalg.vector_norm(torch.from_numpy(np.frombuffer(norms, "<f4").astype(np.float32))))
 
     def update(self, norm: float, outer_step: int, steps: int) -> None:
-        self.optimizer.step(self._progress(outer_step, steps), self._scale, norm * self._scale)
-        self._has_stepped = True
-        if self.loss_scale is not None:
-            self.loss_scale.count_step()
-
-    @property
-    def _scale(self) -> float:
-        """The factor by which this stage's gradients are too large."""
-        return 1.0 if self.loss_scale is None else self.loss_scale.value
+        self._update(self._progress(outer_step, steps), norm * self._scale)
 
     def _in_range[T](self, work: Callable[[], T], *, is_scaled: bool = True) -> T:
         """Return the result of ``work``. If float16 overflows, lower the loss scale, or finally continue in float32.
@@ -260,8 +250,7 @@ class StageLearner(DeviceModel):
         except NonFinite as error:
             if self.loss_scale is None:
                 raise
-            if not (is_scaled and self.loss_scale.lower()):
-                self._leave_float16()
+            self._answer_overflow(is_scaled=is_scaled)
             raise Overflow(f"{error} in float16") from None
 
     def _begin(self, index: int, positions: bytes) -> None:
