@@ -21,7 +21,16 @@ from atoll.protocol.sync.locations import located, location_of
 
 from .unused_settings import warn
 
-UNSUPPORTED_ADAPTER_SETTINGS = ("use_dora", "use_rslora", "rank_pattern", "alpha_pattern", "modules_to_save")
+KNOWN_ADAPTER_SETTINGS = (
+    *("peft_type", "peft_version", "task_type", "auto_mapping", "inference_mode"),
+    *("base_model_name_or_path", "revision", "r", "lora_alpha", "trainable_token_indices"),
+    *("lora_dropout", "fan_in_fan_out", "megatron_core", "qalora_group_size"),
+    # These select the tensors, which are compared with the run's when they are read.
+    *("target_modules", "target_parameters", "exclude_modules", "layers_to_transform", "layers_pattern"),
+)
+"""The settings of a peft adapter that a run takes over, or that leave its logits as they are. Others must be off."""
+PLAIN_ADAPTER_VALUES = {"bias": ("none",), "init_lora_weights": (True, "gaussian", "orthogonal")}
+"""Further values that mean plain LoRA. Other initialisations, such as PiSSA, change the base when peft loads it."""
 
 
 @dataclass(frozen=True)
@@ -156,14 +165,15 @@ def _adapter_table(folder: Path, old: Mapping[str, Any]) -> dict[str, Any]:
     targets, base = settings.get("target_modules"), settings.get("base_model_name_or_path")
     # For fused experts, peft rewrites the targets and adds patterns. The run's own settings give the same result again.
     derived = ("rank_pattern", "alpha_pattern") if old else ()
-    unsupported = [key for key in UNSUPPORTED_ADAPTER_SETTINGS if settings.get(key) and key not in derived]
+    switched_on = [key for key, value in settings.items() if value and value not in PLAIN_ADAPTER_VALUES.get(key, ())]
+    unsupported = [key for key in switched_on if key not in (*KNOWN_ADAPTER_SETTINGS, *derived)]
     # peft has one list of trained rows, or one for each table. A run trains the same rows in all tables.
     indices = settings.get("trainable_token_indices") or []
     rows, *others = indices.values() if isinstance(indices, dict) else [indices]
     if not isinstance(rows, list) or any(other != rows for other in others):
         unsupported.append("trainable_token_indices")
     if settings.get("peft_type") != "LORA" or unsupported or not isinstance(targets, list) or not isinstance(base, str):
-        feature = f" with {unsupported[0]}" if unsupported else ""
+        feature = f" with {unsupported[0][:80]}" if unsupported else ""
         raise ConfigError(
             f"{folder} is an adapter{feature} that atoll cannot continue; merge it into its base with peft, and give "
             "the result to --model"

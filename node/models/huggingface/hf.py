@@ -127,6 +127,10 @@ class HFSpec(ModelSpec):
         model, change = self._with_weights(params)
         return save_model(self._with_towers(model), folder, dtype, change)
 
+    def config_folder(self) -> Path:
+        """Return the folder with the pinned configuration."""
+        return folder_of(self.config.pins()["config"])
+
     def weights_folder(self) -> Path:
         """Return the folder with the configuration and the pinned weights."""
         pins = self.config.pins()
@@ -137,8 +141,7 @@ class HFSpec(ModelSpec):
         from .hf_loading import empty_model
         from .token_rows import add_rows
 
-        folder = folder_of(self.config.pins()["config"])
-        model = empty_model(folder, multimodal=bool(self.config.multimodal), changes=changes)
+        model = empty_model(self.config_folder(), multimodal=bool(self.config.multimodal), changes=changes)
         return add_rows(model, self.config.token_ids("added_rows"))
 
     def pretrained(self, *arguments: Any, **options: Any) -> Any:
@@ -169,7 +172,7 @@ class HFSpec(ModelSpec):
         from .hf_loading import read_configuration
         from .multimodal import is_multimodal
 
-        whole = read_configuration(folder_of(self.config.pins()["config"]))
+        whole = read_configuration(self.config_folder())
         return type(model.config) is not type(whole) and is_multimodal(whole) and not self.config.from_scratch
 
     def _with_towers(self, model: Any) -> Any:

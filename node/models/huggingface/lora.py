@@ -2,7 +2,7 @@
 
 import re
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 from atoll.protocol.base.errors import ConfigError
 from atoll.protocol.diloco.initial_weights import TensorSpec, theta0
 
-from ..files import folder_of
 from ..layer_files import Span, WeightFiles
 from ..spec import ROUTED, Floats
 from .hf import HFSpec
@@ -29,7 +28,8 @@ def default_targets(model: Any) -> str | None:
     """Return the ``lora_targets`` of a new run, or None for a model that ``all-linear`` suits.
 
     Routers and routed experts get no adapters. A Mamba layer gets one only on its input projection, because it passes
-    the weights of its other linear layers to a fused kernel, which would bypass their adapters.
+    the weights of its other linear layers to a fused kernel, which would bypass their adapters. Nor do subclasses of
+    ``nn.Linear`` that compute something else, such as DeepSeek-V4's projection in groups.
     """
     from torch import nn
 
@@ -44,7 +44,7 @@ def default_targets(model: Any) -> str | None:
                 is_router = re.search(r"\.(\w*router|gate|shared_expert_gate)\.", f"{full_name}.")
                 is_expert = re.search(ROUTED, f"{full_name}.")
                 is_fused = is_mamba and name != "in_proj"
-                if is_router or is_expert or is_fused:
+                if is_router or is_expert or is_fused or not _has_linear_shapes(child):
                     left_out.append(full_name)
                 else:
                     called.append(full_name)
@@ -58,6 +58,40 @@ def default_targets(model: Any) -> str | None:
         taken |= {"gate_proj", "up_proj", "down_proj", "w1", "w2", "w3"}
     targets = {next(ending for ending in _endings(name) if ending not in taken) for name in called}
     return ",".join(sorted(targets))
+
+
+def _has_linear_shapes(layer: torch.nn.Linear) -> bool:
+    """Return whether a layer's input and output have the shapes that an adapter's have."""
+    if type(layer).__name__ == "Linear":
+        return True
+    try:
+        return bool(layer(layer.weight.new_zeros(1, layer.in_features)).shape == (1, layer.out_features))
+    except AttributeError, RuntimeError:
+        return False
+
+
+def _names_in_file(base: Any, names: Iterable[str]) -> dict[str, str]:
+    """Return the name under which peft finds each tensor of an adapter.
+
+    peft renames them as transformers renames a checkpoint's tensors. That can spoil a name which is already right:
+    Laguna's rule for ``shared_expert.`` also matches ``shared_experts``. Such a tensor gets its name in checkpoints.
+    """
+    from transformers.conversion_mapping import get_model_conversion_mapping
+    from transformers.core_model_loading import WeightRenaming, rename_source_key
+
+    loading = [rule for rule in get_model_conversion_mapping(base) if isinstance(rule, WeightRenaming)]
+    saving: list[Any] = [rule.reverse_transform() for rule in reversed(loading)]
+
+    def as_loaded(name: str) -> str:
+        return rename_source_key(name, loading, [])[0]
+
+    def in_file(name: str) -> str:
+        if as_loaded(name) == name:
+            return name
+        saved = rename_source_key(name, saving, [])[0]
+        return saved if as_loaded(saved) == name else name
+
+    return {name: in_file(name) for name in names}
 
 
 def _endings(name: str) -> list[str]:
@@ -98,7 +132,7 @@ class LoraSpec(HFSpec):
         from .hf_loading import empty_model, read_configuration
         from .multimodal import is_multimodal, language_modules, name_in_whole, outside_language_model
 
-        base, tensors, folder = self.empty_base(), self.unflatten(params), folder_of(self.config.pins()["config"])
+        base, tensors, folder = self.empty_base(), self.unflatten(params), self.config_folder()
         for own_name, peft_name, rows, factor in self._trained_rows():
             tensors[peft_name] = rows + factor * tensors.pop(own_name)
         settings = self._adapt(self.empty_base()).peft_config["default"]
@@ -114,10 +148,13 @@ class LoraSpec(HFSpec):
             # peft has no task for these models. Without one, AutoPeftModel loads the class that is named here.
             settings.task_type = None
             settings.auto_mapping = {"base_model_class": type(base).__name__, "parent_library": type(base).__module__}
-        return settings, tensors
+        return settings, {stored: tensors[name] for name, stored in _names_in_file(base, tensors).items()}
 
     def from_adapter(self, tensors: dict[str, Floats]) -> dict[str, Floats]:
         """Return the tensors of a peft adapter, which has trained rows in place of their changes, as this model's."""
+        missing = [tensor.name for tensor in self.tensors if tensor.name not in tensors]
+        own = {stored: name for name, stored in _names_in_file(self.empty_base(), missing).items()} if missing else {}
+        tensors = {own.get(name, name): values for name, values in tensors.items()}
         for own_name, peft_name, rows, factor in self._trained_rows():
             if peft_name in tensors and tensors[peft_name].shape == rows.shape:
                 tensors[own_name] = (tensors.pop(peft_name) - rows) / factor

@@ -1,24 +1,35 @@
-"""Takes one training step with a tiny model of a run's architecture, so that no run is signed that cannot train."""
+"""Trains and exports a tiny model of a run's architecture, so that no run is signed in which either fails."""
 
 import re
+import tempfile
 import warnings
 from collections.abc import Iterator
+from functools import cached_property
+from pathlib import Path
 from typing import Any
 
 import torch
 
+from atoll.node.hub.access import cache_home
 from atoll.protocol.base.errors import ConfigError
 
 from ..device_batch import DeviceBatch
-from ..files import folder_of
+from ..files import cache_errors
 from ..loss import next_token_loss
-from .hf import HFSpec
-from .hf_loading import from_config, read_configuration, trained_parameters
+from ..spec import Floats
+from .hf import Description, HFSpec
+from .hf_loading import from_config, load_pretrained, read_configuration, trained_parameters
 from .hf_network import HFNetwork
-from .multimodal import remove_towers
+from .hf_saving import save_model
+from .lora import LoraSpec
+from .multimodal import is_multimodal
 from .special_tokens import PAD, stated_ids
-from .token_rows import CHANGES, add_rows
+from .token_rows import CHANGES
 
+CHANGE = 0.05
+"""The standard deviation of what is added to each trained weight, so that a tensor that an export loses is missed."""
+MAX_LOGIT_ERROR = 1e-3
+"""The most that an export's logits may differ, relative to their norm."""
 SMALL = 3_000_000
 """The most parameters of a model that is tried as it is."""
 LARGEST = 200_000_000
@@ -94,26 +105,47 @@ def shrunk(settings: dict[str, Any], *, keeps_layers: bool = False) -> dict[str,
 
 
 def try_step(spec: HFSpec) -> str | None:
-    """Take a step as a node would. Return a warning if no tiny model of this architecture runs even without atoll.
+    """Take a step as a node would, and load its exports. Return a warning if no tiny model runs even without atoll.
 
     Raises:
-        ConfigError: The step fails.
+        ConfigError: The step fails, or an export computes something else.
     """
-    config = read_configuration(folder_of(spec.config.pins()["config"]), changes=spec.changed_settings)
+    config = read_configuration(spec.config_folder(), changes=spec.changed_settings)
     failure: str | None = None
     with warnings.catch_warnings(action="ignore"), torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(0)  # Signing must decide as the draft has.
         for model in _tiny_models(spec, config):
-            try:
-                _step(spec, model)
+            found = _failure_of(spec, model)
+            if found is None:
                 return None
-            except Exception as error:  # It may be of any type. With all its layers, the model may still work.
-                failure = failure or f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"
+            failure = failure or found  # With all its layers, the model may still work.
     if failure is None:
         return f"no tiny {config.model_type} could be built to try a step; try the run with `atoll swarm --manifest`"
     remedy = "choose another model" + (", other model.lora_targets, or no --lora" if spec.config.lora_rank else "")
     if PAD in stated_ids(spec.config) and spec.changed_settings.get(PAD, 0) is None:
         remedy = f"it may need a tokenizer with a pad_token that is neither its BOS nor its EOS; otherwise {remedy}"
-    raise ConfigError(f"a training step of the architecture {config.model_type!r} fails ({failure}); {remedy}")
+    raise ConfigError(f"{failure}; {remedy}")
+
+
+def _failure_of(whole: HFSpec, model: Any) -> str | None:
+    """Return what goes wrong when a tiny model is trained and exported with the settings of a run, if anything."""
+    architecture = read_configuration(whole.config_folder()).model_type
+    task = "a training step"
+    with cache_errors(), tempfile.TemporaryDirectory(dir=cache_home()) as name:
+        folder = Path(name)
+        try:
+            spec = _stored(whole, model, folder / "base")
+            network, params = _changed_network(spec)
+            tokens = torch.arange(-1, 17).view(2, 9) % spec.vocabulary
+            _step(network, tokens)
+            task = "the export"
+            _compare_exports(spec, params, tokens, network(tokens), folder)
+        except OSError:  # A full disk is not the architecture's fault.
+            raise
+        except Exception as error:  # It may be of any type.
+            reason = f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"
+            return f"{task} of the architecture {architecture!r} fails ({reason})"
+    return None
 
 
 def _tiny_models(spec: HFSpec, config: Any) -> Iterator[Any]:
@@ -140,19 +172,48 @@ def _tiny_models(spec: HFSpec, config: Any) -> Iterator[Any]:
         yield model
 
 
-def _step(whole: HFSpec, model: Any) -> None:
-    """Take a forward and a backward pass with a tiny model. Raises an error of any type if that goes wrong."""
+class _TinyModel(HFSpec):
+    """The run's kind of model with the files in ``config.name``, which are neither pinned nor cached."""
+
+    def config_folder(self) -> Path:
+        return Path(self.config.name)
+
+    weights_folder = config_folder
+
+    @cached_property
+    def description(self) -> Description:
+        return self.describe(self.empty_base())[0]
+
+    @cached_property
+    def changed_settings(self) -> dict[str, Any]:
+        return {}  # Its configuration has them already.
+
+
+class _TinyLora(_TinyModel, LoraSpec):
+    pass
+
+
+def _stored(whole: HFSpec, model: Any, folder: Path) -> HFSpec:
+    """Save a tiny model, and return it with the settings of the run."""
+    save_model(model, folder, "float32", 0.0)
     # The run's token ids may lie beyond the tiny vocabulary, so token 1 stands in for them.
     token_fields = {key: "1" for key in ("lora_tokens", "added_rows") if getattr(whole.config, key)}
-    spec = type(whole)(whole.config.model_copy(update=token_fields))
-    if spec.config.multimodal:
-        remove_towers(model)
-    description, model = spec.describe(add_rows(model, spec.config.token_ids("added_rows")))
-    tensors = [tensor for layer in description.layers for tensor in layer]
+    as_stored = {"name": str(folder), "revision": None, "base_dtype": None, "from_scratch": False}
+    config = whole.config.model_copy(update=token_fields | as_stored)
+    return _TinyLora(config) if config.lora_rank else _TinyModel(config)
+
+
+def _changed_network(spec: HFSpec) -> tuple[HFNetwork, Floats]:
+    """Return the network and its flat weights, all of which have moved as if they had been trained."""
+    model = spec.load()
     trained = trained_parameters(model)
-    flat = torch.cat([trained[tensor.name].detach().flatten() for tensor in tensors])
-    network = HFNetwork(model, tensors, description.embeddings, flat, spec.config.router_aux_loss_coef)
-    tokens = torch.arange(-1, 17).view(2, 9) % description.vocab
+    flat = torch.cat([trained[tensor.name].detach().flatten() for tensor in spec.tensors])
+    flat += CHANGE * torch.randn_like(flat)
+    return HFNetwork(model, spec.tensors, spec.embeddings, flat, spec.config.router_aux_loss_coef), flat.numpy()
+
+
+def _step(network: HFNetwork, tokens: torch.Tensor) -> None:
+    """Take a forward and a backward pass with a tiny model. Raises an error of any type if that goes wrong."""
     next_token_loss(network, DeviceBatch.from_tokens(tokens)).backward()  # type: ignore[no-untyped-call]
     for name, parameter in network.named.items():
         if name.endswith(CHANGES) and parameter.grad is None:
@@ -165,3 +226,22 @@ def _step(whole: HFSpec, model: Any) -> None:
         difference = (network(tokens) - network(swapped)).abs()
     if difference[:, :5].max() > 1e-3 * difference.max() + 1e-6:
         raise ValueError("a prediction depends on later tokens")
+
+
+@torch.no_grad()
+def _compare_exports(spec: HFSpec, params: Floats, tokens: torch.Tensor, trained: torch.Tensor, folder: Path) -> None:
+    """Load each kind of export with transformers or peft. Raise an error unless it gives the ``trained`` logits."""
+
+    def compare(model: Any, kind: str) -> None:
+        logits = model.eval()(input_ids=tokens, use_cache=False).logits
+        if not (logits - trained).norm() <= MAX_LOGIT_ERROR * trained.norm():
+            raise ValueError(f"{kind} gives other logits than the trained model")
+
+    is_whole = is_multimodal(read_configuration(spec.config_folder()))
+    spec.export(params, folder / "model", merge=True)
+    compare(load_pretrained(folder / "model", multimodal=is_whole), "the exported model")
+    if isinstance(spec, LoraSpec):
+        from peft import PeftModel
+
+        spec.export(params, folder / "adapter")
+        compare(PeftModel.from_pretrained(spec.pretrained(multimodal=is_whole), folder / "adapter"), "the adapter")

@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import numpy as np
+import peft
 import pytest
 import torch
 import transformers
@@ -13,11 +14,14 @@ from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_N
 from atoll.__main__ import run
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig, read_model_table
+from atoll.node.models.huggingface import lora
 from atoll.node.models.huggingface.hf_loading import from_config
 from atoll.node.models.huggingface.multimodal import is_multimodal
 from atoll.node.models.huggingface.trial import shrunk
 from atoll.node.training.learner import Learner
+from atoll.organiser.drafts import model_choice
 from atoll.organiser.drafts.model_pins import new_model_settings, pin_model
+from atoll.organiser.exports.saved_weights import read_initial
 from atoll.organiser.planning.models import shape_of
 from atoll.protocol.base.errors import ConfigError
 from atoll.protocol.rules.manifest import Manifest
@@ -29,6 +33,7 @@ from .hf_models import TEXT, TOKENS, pinned
 pytestmark = pytest.mark.slow
 
 MUST_TRAIN = {"llama", "llama4", "llama4_text", "phimoe", "qwen3_moe", "gemma4", "gpt_oss", "deepseek_v3", "nemotron_h"}
+MUST_TRAIN |= {"deepseek_v4", "laguna", "falcon", "gpt2", "mixtral", "qwen3_5", "lfm2"}
 MISSING = {"head_dim": 16, "num_key_value_heads": 2, "num_experts_per_tok": 2, "n_routed_experts": 4}
 """Sizes that some default configurations leave to the checkpoint."""
 
@@ -51,7 +56,7 @@ NEEDY = ("deepseek_v2", "dots1", "hunyuan_v1_dense", "hunyuan_v1_moe", "ministra
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("family", MODEL_FOR_CAUSAL_LM_MAPPING_NAMES)
-def test_every_architecture_trains_or_is_refused_by_name(family, llama, tmp_path, record_property):
+def test_every_architecture_trains_and_exports_or_is_refused_by_name(family, llama, tmp_path, record_property):
     try:
         folder = write_small(tmp_path, family)
     except Exception as error:
@@ -66,8 +71,8 @@ def test_every_architecture_trains_or_is_refused_by_name(family, llama, tmp_path
             pinned(folder, tokenizer=str(llama))
         tokenizer = tmp_path / "padded"
         transformers.AutoTokenizer.from_pretrained(llama, pad_token="<pad>").save_pretrained(tokenizer)
-    for lora in ({}, {"lora_rank": 2}):
-        table = {"source": "hf", "name": str(folder), "tokenizer": str(tokenizer), "context": 8} | lora
+    for adapters in ({}, {"lora_rank": 2}):
+        table = {"source": "hf", "name": str(folder), "tokenizer": str(tokenizer), "context": 8} | adapters
         try:
             config = read_model_table(pin_model(new_model_settings(table) | table))
         except ConfigError as error:
@@ -90,6 +95,53 @@ def test_adapters_that_would_crash_are_no_default_and_are_refused_at_full_size(f
     assert "router" not in pinned(tmp_path, **table).lora_targets
     with pytest.raises(ConfigError, match=f"a training step of the architecture '{family}' fails"):
         pinned(tmp_path, lora_targets="q_proj,router", **table)
+
+
+def lora_run(folder, llama, family):
+    table = {"source": "hf", "name": str(write_small(folder, family)), "tokenizer": str(llama), "lora_rank": 2}
+    return spec_of(read_model_table(pin_model(new_model_settings(table) | table | {"context": 8})))
+
+
+def test_a_tensor_that_peft_would_rename_wrongly_is_exported_and_read_again(llama, tmp_path):
+    spec = lora_run(tmp_path / "base", llama, "laguna")
+    assert any("shared_experts" in tensor.name for tensor in spec.tensors)
+    params = np.random.default_rng(0).normal(0, 0.1, spec.parameters).astype(np.float32)
+    spec.export(params, tmp_path / "adapter")
+    loaded = peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / "adapter")
+    trained = spec.build(torch.from_numpy(params)).eval()
+    tokens = torch.arange(8)[None]
+    torch.testing.assert_close(loaded(tokens).logits, trained(tokens))
+    assert np.array_equal(spec.flatten(read_initial(tmp_path / "adapter", spec)), params)
+
+
+def test_an_export_that_loses_a_tensor_is_refused_before_signing(llama, tmp_path, monkeypatch):
+    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setattr(lora, "_names_in_file", lambda _, names: {name: name for name in names})
+    with pytest.raises(
+        ConfigError, match=r"export of the architecture 'laguna' fails .* the adapter gives other logits"
+    ):
+        lora_run(tmp_path / "base", llama, "laguna")
+
+
+def test_a_linear_layer_that_computes_in_groups_gets_no_adapter(llama, tmp_path):
+    targets = lora_run(tmp_path, llama, "deepseek_v4").config.lora_targets.split(",")
+    assert "o_b_proj" in targets
+    assert "o_a_proj" not in targets
+
+
+@pytest.mark.parametrize(
+    ("setting", "value"),
+    [("init_lora_weights", "pissa"), ("init_lora_weights", "olora"), ("bias", "all"), ("of_a_later_peft", True)],
+)
+def test_an_adapter_is_continued_only_with_known_settings(setting, value, llama, tmp_path):
+    peft.LoraConfig(
+        r=2, target_modules=["q_proj"], lora_dropout=0.1, base_model_name_or_path=str(llama)
+    ).save_pretrained(tmp_path)
+    assert model_choice._adapter_table(tmp_path, {})["lora_rank"] == 2
+    file = tmp_path / "adapter_config.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | {setting: value}))
+    with pytest.raises(ConfigError, match=f"an adapter with {setting} that atoll cannot continue; merge it"):
+        model_choice._adapter_table(tmp_path, {})
 
 
 def test_a_model_that_sees_later_tokens_is_refused(llama, tmp_path):
