@@ -3,15 +3,14 @@
 The functions raise like :func:`.writing.writing`.
 """
 
-import contextlib
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from typing import TYPE_CHECKING, NamedTuple
 
 from atoll.protocol.base.errors import NetworkError, UsageError
 
 from .history import RECORD_FILE, Commit, History
-from .writing import TIMEOUT, open_repository, writing
+from .writing import open_repository, writing
 
 if TYPE_CHECKING:
     from huggingface_hub import HfApi
@@ -24,15 +23,6 @@ class Upload(NamedTuple):
     rewind: int
     """The number of the last phase that was a rewind, or 0."""
     outer_step: int
-
-
-@contextlib.contextmanager
-def _writing(name: str) -> Iterator[HfApi]:
-    from huggingface_hub import get_session
-
-    with writing(name) as api:
-        get_session().timeout = TIMEOUT
-        yield api
 
 
 class _Tags:
@@ -67,7 +57,7 @@ class _Tags:
     def _commit_of(self, tag: str, target: str) -> str:
         if any(commit.id == target for commit in self.history.commits):
             return target
-        return self._api.model_info(self._name, revision=tag, timeout=TIMEOUT).sha or target  # It may be annotated.
+        return self._api.model_info(self._name, revision=tag).sha or target  # It may be annotated.
 
     def add(self, tag: str, upload: Commit) -> None:
         """Tag an upload. If the owner uses that name, the run's id is appended."""
@@ -107,7 +97,7 @@ def claim_repository(name: str, run_id: str, *, is_private: bool) -> str:
     Raises:
         UsageError: Its main branch holds another model, or it is public and must not be.
     """
-    with _writing(name) as api:
+    with writing(name) as api:
         name = open_repository(api, name, is_private=is_private, public_flag="--publish-public").repo_id
         history = History(api, name, run_id)
         history.refuse_another_model(history.foreign_files())
@@ -118,14 +108,14 @@ def claim_repository(name: str, run_id: str, *, is_private: bool) -> str:
 
 def newest_upload(name: str, run_id: str) -> Upload:
     """Return how far the run had come at its last upload."""
-    with _writing(name) as api:
+    with writing(name) as api:
         tags = _Tags(api, name, run_id)
     return Upload(tags.rewind, next((upload.outer_step for upload in tags.steps.values()), 0))
 
 
 def tag_newest(name: str, run_id: str, upload: Upload) -> Commit:
     """Tag the upload that has just been made, and return its commit."""
-    with _writing(name) as api:
+    with writing(name) as api:
         tags = _Tags(api, name, run_id)
         commit = next((commit for commit in tags.history.uploads if commit.outer_step == upload.outer_step), None)
         if commit is None:
@@ -141,7 +131,7 @@ def tag_newest(name: str, run_id: str, upload: Upload) -> Commit:
 
 def prune(name: str, run_id: str, keep: int) -> None:
     """Delete the run's uploads but for the newest ``keep`` that no rewind has abandoned."""
-    with _writing(name) as api:
+    with writing(name) as api:
         tags = _Tags(api, name, run_id)
         kept: list[int] = []
         dropped = []
@@ -155,7 +145,7 @@ def prune(name: str, run_id: str, keep: int) -> None:
 
 def make_room(name: str, run_id: str) -> set[str]:
     """Delete what a failed pruning has left, or else the oldest upload, but never the newest. Return the digests."""
-    with _writing(name) as api:
+    with writing(name) as api:
         tags = _Tags(api, name, run_id)
         older = list(tags.steps)[1:]
         for dropped in ([], *([tag] for tag in reversed(older))):

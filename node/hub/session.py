@@ -10,12 +10,14 @@ from atoll.protocol.base.proxy_login import ProxyLogin, proxies
 from .login_limit import limit_logins
 from .proxy import accept_socks
 
+TIMEOUT = 60.0
+"""The seconds for which the Hub may be silent in a request that has no timeout. Its library would wait for ever."""
 LONGEST_CONNECT = 86_400.0
 """In seconds. The client fails beyond 24 days, and some mirrors advise an ``HF_HUB_ETAG_TIMEOUT`` of 47 years."""
 
 
 def adapt_session() -> None:
-    """Make the library accept any timeout, and keep the limit on failed logins at a proxy."""
+    """Give every request of the library a usable timeout, and keep the limit on failed logins at a proxy."""
     from huggingface_hub import constants, get_session
     from huggingface_hub.utils import _http
 
@@ -39,13 +41,15 @@ class _AdaptingFactory:
 
 def _adapted(client: Any) -> Any:
     hooks = client.event_hooks["request"]
-    if _limit_connect_time not in hooks:
-        hooks.append(_limit_connect_time)
+    if _limit_waits not in hooks:
+        hooks.append(_limit_waits)
     limit_logins(client)
     return client
 
 
-def _limit_connect_time(request: Any) -> None:
-    timeouts = request.extensions.get("timeout", {})
-    if timeouts.get("connect"):
-        timeouts["connect"] = min(timeouts["connect"], LONGEST_CONNECT)
+def _limit_waits(request: Any) -> None:
+    """Set the timeouts on the request itself, because the library overrides those of its client with None."""
+    given = request.extensions.get("timeout", {})
+    timeouts = {stage: given.get(stage) or TIMEOUT for stage in ("connect", "write", "read", "pool")}
+    timeouts["connect"] = min(timeouts["connect"], LONGEST_CONNECT)
+    request.extensions["timeout"] = timeouts

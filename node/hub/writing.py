@@ -13,8 +13,6 @@ from atoll.protocol.base.printable import printable
 if TYPE_CHECKING:
     from huggingface_hub import HfApi, RepoUrl
 
-TIMEOUT = 60.0
-"""The seconds for which the Hub may be silent. Its library would wait for ever."""
 NO_ROOM = "the Hub has no room for"
 """The first words of the error for a full quota, by which a publisher recognises it in the output of an export."""
 _FULL = re.compile(r"storage (limit|quota)|exceeded your \w+ storage", re.IGNORECASE)
@@ -62,7 +60,7 @@ def open_repository(api: HfApi, name: str, *, is_private: bool, public_flag: str
     repository = api.create_repo(name, private=is_private, exist_ok=True)
     name = repository.repo_id
     api.auth_check(name, write=True)  # Creating a repository that exists succeeds with any token.
-    if is_private and not api.model_info(name, timeout=TIMEOUT).private:
+    if is_private and not api.model_info(name).private:
         raise PublicRepository(
             f"{name} is public; add {public_flag} to let anybody download the model, or make the repository private "
             "in its settings on the Hub"

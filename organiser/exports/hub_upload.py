@@ -155,7 +155,7 @@ def _ask_why(history: History, additions: Sequence[CommitOperationAdd]) -> Atoll
     url = f"{history.api.endpoint}/api/models/{history.name}/xet-write-token/main"
     weights = [addition.upload_info for addition in additions if WEIGHTS.fullmatch(addition.path_in_repo)]
     try:
-        hf_raise_for_status(get_session().get(url, headers=build_hf_headers(), timeout=30))
+        hf_raise_for_status(get_session().get(url, headers=build_hf_headers()))
         post_lfs_batch_info(weights, token=None, repo_type="model", repo_id=history.name)  # This one states the sizes.
     except Exception as error:  # The HTTP client's exceptions have no common base class with the Hub's.
         return refusal_in(error, history.name)

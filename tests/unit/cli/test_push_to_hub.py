@@ -2,12 +2,15 @@
 
 import json
 import shutil
+import socket
 from pathlib import Path
 
 import pytest
 from huggingface_hub import constants
 
 from atoll.__main__ import run
+from atoll.node.hub.writing import writing
+from atoll.protocol.base.errors import NetworkError
 from tests.support.mock_hub_uploads import FULL, TOKEN, logged_in
 
 FIXTURES = Path(__file__).parents[2] / "fixtures"
@@ -116,3 +119,17 @@ def test_an_adapter_on_a_local_base_is_uploaded_only_merged(hub, capsys):
     assert ("add --merge" in capsys.readouterr().err, hub.models) == (True, {})
     assert run(["export", "lora/state", "--push-to-hub", "reef/tide", "--merge"]) == 0
     assert {"config.json", "model.safetensors"} <= hub.models["reef/tide"].keys()
+
+
+@pytest.mark.parametrize("kind", ["upload", "listing"])
+def test_a_silent_hub_ends_every_request(hub, monkeypatch, kind):
+    monkeypatch.setattr("atoll.node.hub.session.TIMEOUT", 0.1)
+    monkeypatch.setattr("time.sleep", lambda seconds: None)  # The library waits before it repeats a request.
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        monkeypatch.setattr(constants, "ENDPOINT", f"http://127.0.0.1:{silent.getsockname()[1]}")
+        requests = {
+            "upload": lambda api: api.create_repo("reef/tide"),
+            "listing": lambda api: list(api.list_repo_tree("reef/tide")),  # It passes timeout=None.
+        }
+        with pytest.raises(NetworkError, match="timed out"), writing("reef/tide") as api:
+            requests[kind](api)

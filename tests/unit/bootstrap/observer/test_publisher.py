@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from huggingface_hub import constants, get_session
+from huggingface_hub import constants
 
 from atoll.__main__ import run
 from atoll.bootstrap.hosting import publishing
@@ -18,7 +18,6 @@ from atoll.bootstrap.monitor.publication import read_publication
 from atoll.bootstrap.observer import observer as observing
 from atoll.bootstrap.observer import publisher
 from atoll.bootstrap.observer.publisher import Publisher, PublishOptions
-from atoll.node.hub import repository
 from atoll.node.models.export import save
 from atoll.node.runtime.contributors import whole_checkpoint
 from atoll.protocol.base.child_process import ChildFailed
@@ -258,8 +257,7 @@ def test_a_server_that_is_restored_from_a_backup_replaces_no_newer_upload(hub, o
 
 
 def test_a_silent_mirror_is_a_failure_that_does_not_show_its_password(hub, observer, monkeypatch):
-    monkeypatch.setattr(repository, "TIMEOUT", 0.2)
-    monkeypatch.setattr(get_session(), "timeout", None)
+    monkeypatch.setattr("atoll.node.hub.session.TIMEOUT", 0.2)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         monkeypatch.setattr(constants, "ENDPOINT", f"http://ada:hunter2@127.0.0.1:{silent.getsockname()[1]}")
         with pytest.raises(NetworkError, match="timed out") as caught:
