@@ -69,6 +69,15 @@ class DataWatch:
             file.wrong.discard(piece)
             self._server.add(*piece)
 
+    def forget(self, table: Mapping[str, Any]) -> None:
+        """Stop watching the files for a ``[data]`` table, because the server now has its own copy of that data."""
+        for file in self._files.values():
+            for piece, lists in file.lists.items():
+                lists.discard(table.get("files"))
+                if not lists:
+                    file.pieces.pop(piece, None)
+                    file.wrong.discard(piece)
+
     async def run(self) -> None:
         """Hash each file again when it has been written to. It never returns."""
         while True:

@@ -137,8 +137,8 @@ class PhaseFiles:
         server: Serves the files.
         folder: The state folder.
         pinned: The folder of the files that the first manifest pins.
-        paths: Where the operator keeps data. If it is empty, the data is looked for where it was signed. With
-            None, only the lists of files are served.
+        paths: Where the operator keeps data. If it is empty, data that was not uploaded is looked for where it was
+            signed. With None, only the lists of files are served.
         say: Prints a line of progress.
         warn: Tells the organiser that a data file has changed. By default, ``say`` does.
     """
@@ -195,7 +195,7 @@ class PhaseFiles:
             self._folder,
             is_sharing=self._paths is not None,
             on_file=self._server.add,
-            find=self.find,
+            find=self._keeps,
         ).start()
 
     async def find(self, data: Table) -> bool:
@@ -210,9 +210,32 @@ class PhaseFiles:
             self.served.add(data.get("files"))
         return data.get("files") in self.served and not self.watch.has_changed(data)
 
+    async def _keeps(self, data: Table) -> bool:
+        """Do :meth:`find`, and return False unless the data is in the server's own folders or the operator's paths.
+
+        The owner then uploads it. Its originals may be on this machine too, but nobody expects that they must stay.
+        """
+        try:
+            if not await run_in_thread(lambda: self._lacking(data)):
+                self.watch.forget(data)
+            elif not self._paths and not await run_in_thread(lambda: self._is_pinned(data)):
+                return False
+        except DataError, OSError:
+            return False
+        return await self.find(data)
+
+    def _is_pinned(self, data: Table) -> bool:
+        """Return whether all the data is among the files of the first manifest."""
+        folder = self._folder_of_list(data)
+        return folder == self._pinned and all(piece.path.is_relative_to(folder) for piece in self._locate(data, ()))
+
+    def _folder_of_list(self, data: Table) -> Path:
+        if self._pinned is not None and (self._pinned / Path(str(data.get("files"))).name).is_file():
+            return self._pinned
+        return self._folder
+
     def _list(self, data: Table) -> bytes:
-        is_first = self._pinned is not None and (self._pinned / Path(str(data.get("files"))).name).is_file()
-        return read_list(data, self._pinned if self._pinned is not None and is_first else self._folder)
+        return read_list(data, self._folder_of_list(data))
 
     def _lacking(self, data: Table) -> list[str]:
         return [digest for digest in piece_digests(data, self._list(data)) if not (self._folder / digest).is_file()]

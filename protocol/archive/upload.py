@@ -99,7 +99,7 @@ class UploadServer:
         folder: Where files are stored under their digests. It is created by the first upload.
         is_sharing: Whether this peer serves data.
         on_file: Called with the digest and the path of each stored file.
-        find: Starts serving the data of a table, and returns whether all of it is on this machine.
+        find: Starts serving the data of a table, and returns whether it needs no upload.
     """
 
     def __init__(

@@ -4,6 +4,7 @@ import asyncio
 import hashlib
 import json
 import random
+import shutil
 
 import pytest
 from blake3 import blake3
@@ -142,6 +143,28 @@ def test_data_under_the_operators_path_is_not_sent(tmp_path):
         assert {digest: await scene.fetch(peer, digest) for digest in scene.pieces} == scene.pieces
 
     scene.network.run(main())
+
+
+@pytest.mark.parametrize("is_served_in_place", [False, True])
+def test_data_that_is_signed_on_the_server_is_uploaded_so_that_the_original_can_move(
+    tmp_path, is_served_in_place, capsys
+):
+    scene = Scene(tmp_path)
+    scene.next = scene.next.replace(data={"path": str(scene.data)})
+
+    async def main():
+        peer = await scene.serve("boot", ())
+        if is_served_in_place:
+            shutil.copytree(scene.files, tmp_path / "boot/files")
+            assert await scene.visit(lambda transport: scene.shelves["boot"].find(scene.next.data))
+        assert await scene.upload(peer)
+        scene.data.rename(tmp_path / "moved")
+        for server in (peer, await scene.serve("boot", ())):
+            assert {digest: await scene.fetch(server, digest) for digest in scene.pieces} == scene.pieces
+        assert await scene.shelves["boot"].find(scene.next.data)
+
+    scene.network.run(main())
+    assert "the data has changed" not in capsys.readouterr().out
 
 
 def test_a_peer_that_shares_no_data_takes_only_the_list(tmp_path):
