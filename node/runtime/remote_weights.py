@@ -16,13 +16,14 @@ from atoll.node.models.export import Checkpoint
 from atoll.protocol.base.disk import temporary_folder
 from atoll.protocol.base.errors import NetworkError, TransportError
 from atoll.protocol.base.shutdown import run_in_thread
-from atoll.protocol.chains.census import Census, read_records, take_census
+from atoll.protocol.chains.census import LOADING, Census, read_records, take_census
 from atoll.protocol.chains.whole import StageState, WholeModel
 from atoll.protocol.diloco.global_state import GlobalState
 from atoll.protocol.engine.peer import Peer, PeerConfig
 from atoll.protocol.engine.plan_download import MAX_DONORS
 from atoll.protocol.phases.base_choice import peers_to_ask
 from atoll.protocol.phases.bases import replay
+from atoll.protocol.phases.offers import ask_offers
 from atoll.protocol.phases.pause_finder import PauseFinder
 from atoll.protocol.phases.unconfirmed import open_claim
 from atoll.protocol.rules.phases import Phase
@@ -30,7 +31,7 @@ from atoll.protocol.rules.position import Position
 from atoll.protocol.sync.log_reader import position_before
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.peer_records import Record
-from atoll.protocol.wire.transport import PeerId
+from atoll.protocol.wire.transport import PeerId, Transport
 
 from .checks.preflight import prepare_kernels
 from .contributors import whole_checkpoint
@@ -49,6 +50,8 @@ PROGRESS = ("transfer", "commit", "resync", "digest")
 """The events that show that a download advances."""
 RECONSIDER_AFTER = 5.0
 """Seconds without progress after which the records are read again, because the peer that was ahead may have gone."""
+WITNESSES = 3
+"""How many peers of each chain are asked whether the run has really taken no outer step."""
 NEVER = 1 << 62
 """The cost of a checkpoint that a sync plan should not start from."""
 
@@ -198,7 +201,7 @@ async def download_model(session: Session, bootstrap: Sequence[PeerId], timeout:
     """Return the weights at the newest outer step that the peers of all chains advertise, or at a later one.
 
     Raises:
-        NetworkError: Nothing has arrived for ``timeout`` seconds.
+        NetworkError: The run has taken no outer step yet, or nothing has arrived for ``timeout`` seconds.
     """
     transport, manifest = session.transport, session.manifest
     target: int | None = None  # It never rises, because the run may advance faster than it is read.
@@ -238,6 +241,11 @@ async def download_model(session: Session, bootstrap: Sequence[PeerId], timeout:
                     step = _advertised_step(records, transport.peer_id)
                     if step >= 1:
                         target = step if target is None else min(target, step)
+                    elif target is None and await _is_untrained(transport, census):
+                        raise NetworkError(
+                            "nothing is trained yet: no server or node that is online has finished a round of this "
+                            "run; try again after the first one, for which `atoll status` shows what is missing"
+                        )
                 if (await asyncio.wait([running], timeout=POLL))[0]:
                     running.result()
                 if not is_done() and (running.done() or transport.now() - progressed_at > timeout):
@@ -310,8 +318,33 @@ def _advertised_step(chains: Sequence[Sequence[Record]], own: PeerId) -> int:
     return min(max(found, default=-1) for found in steps)
 
 
+async def _is_untrained(transport: Transport, census: Census) -> bool:
+    """Return whether the peers of every chain confirm that it has taken no outer step.
+
+    They are asked, because their records lag by seconds. A peer that is still loading may not know its own head.
+    """
+    if any(map(census.outer_step, census.stages)):
+        return False
+    for stage, chain in enumerate(census.manifest.chains):
+        ready = [record for record in census.live(stage) if record.state not in LOADING]
+        others = [record for record in ready if record.peer != transport.peer_id]
+        others.sort(key=lambda record: (record.state != "serving", not record.reachable))
+        asking = (_offered_steps(transport, PeerId(record.peer), chain.run_id) for record in others[:WITNESSES])
+        steps = [step for offered in await asyncio.gather(*asking) for step in offered]
+        if not steps or any(steps):
+            return False
+    return True
+
+
+async def _offered_steps(transport: Transport, peer: PeerId, chain: bytes) -> list[int]:
+    try:
+        return [base.head.outer_step for base in await ask_offers(transport, peer, chain, RECONSIDER_AFTER)]
+    except TransportError:
+        return []
+
+
 def _stalled(census: Census, peers: Sequence[Peer], timeout: float) -> NetworkError:
-    cause = "the run has taken no outer step yet, or its nodes have left. Export a node's state folder instead"
+    cause = "check that the run's server or one of its nodes is online, or give a state folder in place of the address"
     if len(peers) > 1:
         steps = f"the stages are at the outer steps {', '.join(str(peer.head.outer_step) for peer in peers)}"
         advice = "Try again after the next round, or export a server's state folder"

@@ -40,8 +40,10 @@ from atoll.protocol.rules.stages import model_digest
 from atoll.protocol.storage.store import Store
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer
-from atoll.protocol.wire.messages import Head
+from atoll.protocol.wire.messages import GENESIS, Head, encode
 from atoll.protocol.wire.peer_records import Record, bucket_of, dht_key, sign_record
+from atoll.protocol.wire.requests import anybody, serve_requests
+from atoll.protocol.wire.transition import Base
 from tests.sim.network import SimNetwork
 from tests.support.manifests import new_manifest
 
@@ -214,6 +216,39 @@ def test_a_download_into_a_used_folder_is_current_and_credits_the_commits(run):
     run.check(early, early.metadata.outer_step)
     run.check(late, ROUNDS)
     assert early.provenance.contributors == {peer.signer.peer_id: peer.config.name for peer in run.peers.values()}
+
+
+@pytest.mark.parametrize("has_just_committed", [False, True])
+def test_a_download_says_at_once_that_nothing_is_trained_unless_the_records_lag(run, has_just_committed):
+    async def server(transport):
+        async def reply(peer, request):
+            head = Head(b"h" * 32, 1, 1, 1, 1) if has_just_committed else GENESIS
+            return encode([[Base(request[0], head, bytes(32), 0, 0)]])
+
+        await serve_requests(transport, "offers/1", tuple[bytes], reply, admits=anybody, limit=64, timeout=5.0)
+        for chain, scoped in zip(run.manifest.chains, chain_transports(transport, run.manifest), strict=True):
+            folder = run.nodes / f"server-{chain.index}"
+            peer = Peer(
+                transport=scoped,
+                signer=FastSigner(transport.peer_id),
+                manifest=chain,
+                store=run.store(folder, chain),
+                events=lambda *_, **__: None,
+                theta0=spec_of(read_model_table(chain.model)).initial,
+                island=None,
+            )
+            following.append(asyncio.create_task(peer.run()))
+        await asyncio.gather(*following)
+
+    async def main():
+        run.network.host("server").run(server)
+        await asyncio.sleep(60)
+        with pytest.raises(NetworkError, match="nobody has sent" if has_just_committed else "nothing is trained yet"):
+            await run.download("early")
+        assert (run.network.loop.time() < 65) != has_just_committed
+
+    following = []
+    run.network.run(main(), limit=600)
 
 
 def test_a_download_does_not_pass_off_its_old_state_when_nobody_answers(run):
