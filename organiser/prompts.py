@@ -142,11 +142,13 @@ async def replace_prompts(
         NetworkError: No server answers.
     """
     from atoll.node.lookup.run_client import RunClient
+    from atoll.protocol.watch.hosted_links import owners_key
     from atoll.protocol.watch.prompt_requests import send_prompts
     from atoll.protocol.wire.address import RunAddress, peer_of
     from atoll.protocol.wire.identity import load_identity
 
     check_prompt_file(file)  # A mistake in it is reported before anything is dialled.
+    key = owners_key(key, address)
     run, owner = RunAddress.parse(address), load_identity(key)
     client = await RunClient.open(run, folder, timeout, quiet=quiet, owner=owner)
     try:

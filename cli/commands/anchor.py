@@ -8,7 +8,7 @@ import typer
 
 from atoll.cli.options.arguments import AddressArgument, KeyOption, QueryTimeoutOption, print_json
 from atoll.cli.options.option import JsonOption, option
-from atoll.node.runtime.joining import read_address
+from atoll.node.runtime.joining import address_and_key
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.shutdown import run_to_end
 
@@ -54,7 +54,7 @@ def anchor(
     from atoll.organiser.anchor import anchor_run
     from atoll.protocol.base.disk import temporary_folder
 
-    address = read_address(address, is_signing=True)
+    address, key = address_and_key(address, key)
     with temporary_folder("atoll-anchor-") as folder:
         return run_to_end(anchor_run(address, folder, key, commit, as_json=json, timeout=timeout))
 
@@ -88,7 +88,8 @@ def delegate(
     """
     from atoll.organiser.anchor import delegate_anchoring, save_delegation
 
-    made = delegate_anchoring(read_address(address, is_signing=True), key, days, to, pausing=pause_on_divergence)
+    address, key = address_and_key(address, key)
+    made = delegate_anchoring(address, key, days, to, pausing=pause_on_divergence)
     if output is not None:
         save_delegation(output, made["delegation"])
     if json:

@@ -15,7 +15,7 @@ from atoll.cli.options.hub_links import read_sources
 from atoll.cli.options.option import JsonOption, option
 from atoll.cli.output.manifest_output import print_notes
 from atoll.node.reporting.command_warnings import print_warning
-from atoll.node.runtime.joining import read_address
+from atoll.node.runtime.joining import address_and_key, read_address
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.printable import harmless
 from atoll.protocol.base.shutdown import run_in_thread, run_to_end
@@ -84,17 +84,15 @@ def _steer(options: _SteerOptions, propose: Callable[[Steering], Awaitable[Outco
     from atoll.organiser.steering.proposal import Proposal, Verdict
     from atoll.protocol.base.disk import temporary_folder
 
-    address = read_address(options.address, is_signing=True)
+    address, key = address_and_key(options.address, options.key)
     as_json = options.json
 
     def say(line: str) -> None:
         typer.echo(harmless(line, keep=""), err=as_json)
 
     async def work(folder: Path) -> int:
-        pinned = _pinned_folders(options)
-        async with open_steering(
-            address, options.key, folder, options.timeout, quiet=as_json, pinned=pinned
-        ) as steering:
+        pinned = _pinned_folders(options.address, key)
+        async with open_steering(address, key, folder, options.timeout, quiet=as_json, pinned=pinned) as steering:
             with reporting() as surveys, remembering():
                 proposal = await propose(steering)
             for survey in surveys[-1:]:
@@ -122,11 +120,11 @@ def _steer(options: _SteerOptions, propose: Callable[[Steering], Awaitable[Outco
         return run_to_end(work(folder))
 
 
-def _pinned_folders(options: _SteerOptions) -> list[Path]:
+def _pinned_folders(address: str, key: Path) -> list[Path]:
     """Return the folders of pinned files here, beside the key and beside an ``@FILE``. Their content is verified."""
-    parents = [Path(), options.key.parent]
-    if options.address.startswith("@"):
-        parents.append(Path(options.address[1:]).parent)
+    parents = [Path(), key.parent]
+    if address.startswith("@"):
+        parents.append(Path(address[1:]).parent)
     patterns = "*.files", "files"  # Those of a manifest, and a server's uploads.
     found = (folder.absolute() for parent in parents for pattern in patterns for folder in parent.glob(pattern))
     return list(dict.fromkeys(found))

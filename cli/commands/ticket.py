@@ -9,7 +9,7 @@ import typer
 
 from atoll.cli.options.arguments import AddressArgument, KeyOption, TimeoutOption, print_json
 from atoll.cli.options.option import JsonOption, option
-from atoll.node.runtime.joining import read_address
+from atoll.node.runtime.joining import address_and_key
 from atoll.protocol.base import units
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.printable import is_printable, printable, repair_text
@@ -45,7 +45,8 @@ def _as_owner(
     from atoll.organiser.tickets import open_office
     from atoll.protocol.base.disk import temporary_folder
 
-    address, results = read_address(address, is_signing=True), []
+    address, key = address_and_key(address, key)
+    results = []
 
     async def connect(folder: Path) -> int:
         async with open_office(address, key, folder, timeout, quiet=quiet, with_names=with_names) as office:

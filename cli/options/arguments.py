@@ -1,6 +1,5 @@
 """Arguments and options that several commands share. Names that it imports and does not use are re-exported."""
 
-import os
 import re
 from functools import partial
 from pathlib import Path
@@ -75,19 +74,7 @@ ReaderStateOption = Annotated[
 ]
 
 
-def _owners_key(path: Path) -> Path:
-    """Let a missing ``owner.key`` mean that of this user's running server, so the page's commands work as copied."""
-    if path != Path("owner.key") or os.path.lexists(path):
-        return path
-    from atoll.protocol.base.state_folder import state_home
-    from atoll.protocol.watch.hosted_links import hosted_links
-
-    folders = {files.record.parent.resolve() for files in hosted_links([state_home() / "host"])}
-    keys = [folder / path for folder in folders if os.path.isfile(folder / path)]
-    return keys[0] if len(keys) == 1 else path
-
-
-KeyOption = Annotated[Path, option("--key -k", "The owner's key.", "KEYFILE", callback=_owners_key)]
+KeyOption = Annotated[Path, option("--key -k", "The owner's key.", "KEYFILE")]
 
 
 def warn_unused(ctx: typer.Context, reason: str, *names: str) -> None:

@@ -51,6 +51,14 @@ def read_address(text: str, state: Path | None = None, *, is_signing: bool = Fal
     return resolver.look_up(given, state, is_signing=is_signing).with_secret()
 
 
+def address_and_key(text: str, key: Path) -> tuple[str, Path]:
+    """Do :func:`read_address` for a command that signs, and also return the file of the owner's key."""
+    from atoll.protocol.watch.hosted_links import owners_key
+
+    address = read_address(text, is_signing=True)
+    return address, owners_key(key, address)
+
+
 def address_to_join(text: str, state: Path | None, timeout: float = 0.0, data: Path | list[Path] | None = None) -> str:
     """Do :func:`read_address` for a peer, which remembers the run that it finds at a URL and refuses any other."""
     from atoll.protocol.wire import address

@@ -16,7 +16,7 @@ from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.libp2p.daemon.proxied import TRUSTED_PROXIES
 from atoll.protocol.rules.phases import UPGRADE_ADVICE
 from atoll.protocol.watch.about import script_command
-from atoll.protocol.watch.hosted_links import note_folder
+from atoll.protocol.watch.hosted_links import KEY_FILE, note_folder
 from atoll.protocol.watch.link_files import LinkFiles
 from atoll.protocol.watch.page_texts import PageTexts
 from atoll.protocol.wire.address import Multiaddr, RunAddress, peer_of
@@ -139,8 +139,10 @@ def _store_link(server: Server, address: RunAddress) -> str | None:
         own = Multiaddr.parse(address.peers[0])
         host = f"[{own.name}]" if own.host == "ip6" else own.name
         url = f"http://{host}:{urlsplit(url).port}/"
-    if secret is not None or files.is_private:
+    is_private = secret is not None or files.is_private
+    if is_private or (server.folder / KEY_FILE).exists():
         note_folder(server.folder)
+    if is_private:
         try:
             files.write_text(secret, url)
         except OSError as error:

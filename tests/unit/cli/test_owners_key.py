@@ -1,27 +1,40 @@
-"""A command that was copied from the page finds the key of the server that runs on this machine."""
+"""A command that was copied from the page finds the key of the run that it names, if this user hosts that run."""
 
 from pathlib import Path
 
-from atoll.cli.options.arguments import _owners_key
-from atoll.protocol.watch import hosted_links
+import pytest
+
+from atoll.__main__ import run
+from atoll.protocol.watch.hosted_links import note_folder, owners_key
+from atoll.protocol.wire.address import RunAddress
+from tests.unit.protocol.wire.invitations import ADDRESS
 
 KEY = Path("owner.key")
+FIRST, SECOND, FOREIGN = (str(RunAddress(bytes([number]) * 32, ADDRESS.peers)) for number in range(3))
 
 
-def test_a_missing_key_is_that_of_the_only_running_server(tmp_path, monkeypatch):
+@pytest.fixture(autouse=True)
+def two_hosted_runs(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
-    running = set()
-    monkeypatch.setattr(hosted_links, "is_locked", lambda file: file.parent.resolve().name in running)
-    for name in "first", "second":
+    for name, address in ("first", FIRST), ("second", SECOND):
         (tmp_path / name).mkdir()
-        (tmp_path / name / KEY).touch()
-        hosted_links.note_folder(tmp_path / name)
-    assert _owners_key(KEY) == KEY
-    running.add("first")
-    assert (_owners_key(KEY), _owners_key(Path("other.key"))) == (tmp_path / "first" / KEY, Path("other.key"))
-    running.add("second")
-    assert _owners_key(KEY) == KEY
-    running.remove("second")
+        (tmp_path / name / KEY).touch(0o600)
+        (tmp_path / name / "address").write_text(f"{address}\n")
+        note_folder(tmp_path / name)
+
+
+def test_a_missing_key_is_that_of_the_named_run(tmp_path):
+    found = [owners_key(KEY, address) for address in (FIRST, SECOND, FOREIGN, "nonsense")]
+    assert found == [tmp_path / "first" / KEY, tmp_path / "second" / KEY, KEY, KEY]
+    assert owners_key(Path("other.key"), FIRST) == Path("other.key")
     KEY.touch()
-    assert _owners_key(KEY) == KEY
+    assert owners_key(KEY, FIRST) == KEY
+
+
+@pytest.mark.parametrize(
+    "command", ["run pause {}", "run prompts {} off", "ticket list {}", "anchor {}", "anchor delegate {}"]
+)
+def test_every_command_that_signs_reads_that_key(command, tmp_path, capsys):
+    assert run([*command.format(SECOND).split(), "--key", "owner.key"])  # The file is empty, so nothing is dialled.
+    assert str(tmp_path / "second" / KEY) in capsys.readouterr().err

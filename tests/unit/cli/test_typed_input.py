@@ -125,7 +125,8 @@ def test_pasted_addresses_reach_every_command(form, command, monkeypatch):
     found = []
     Path("address").write_text(ADDRESS + "\r\n", "utf-8-sig")
     module = "options.node_flags" if command == "node" else command.split()[0]
-    reader = "address_to_join" if command in ("node", "observe") else "read_address"
+    readers = {"node": "address_to_join", "observe": "address_to_join", "anchor --key k": "address_and_key"}
+    reader = readers.get(command, "read_address")
     monkeypatch.setattr(f"atoll.cli.{module if module.startswith('options') else f'commands.{module}'}.{reader}", stop)
     for text in (ADDRESS, "@address"):
         run([*command.split(), form.format(text)])
