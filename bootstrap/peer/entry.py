@@ -21,7 +21,7 @@ from atoll.protocol.phases.disks import FolderDisks
 from atoll.protocol.phases.log import PhaseLog
 from atoll.protocol.status.options import LOOPBACK, url_of
 from atoll.protocol.status.options import listen as listen_for_page
-from atoll.protocol.watch.link_files import PreparedLink
+from atoll.protocol.watch.first_server import give_prepared_link
 from atoll.protocol.wire.address import Multiaddr, peer_of
 from atoll.protocol.wire.identity import Ed25519Signer, Signer, open_identity
 from atoll.protocol.wire.local_address import keep_local_address
@@ -69,8 +69,9 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         page = options.watch if shared_port is None else replace(options.watch, http=f"{LOOPBACK}:0")
         watch = await stack.enter_async_context(ServerWatch(page))
         is_new_run = not (is_further_server or (run.folder / IDENTITY_FILE).exists())
+        link_obstacle = None
         if run.files is not None and not is_further_server:
-            PreparedLink(run.files).give_to(run.folder, run.manifest)
+            link_obstacle = give_prepared_link(run.files, run.folder, run.manifest)
         signer, warning = open_identity(run.folder / IDENTITY_FILE)
         # `atoll run` recognises a new run by this name.
         NameBook(run.folder).add({signer.peer_id: "bootstrap"} if is_new_run else {})
@@ -78,6 +79,8 @@ async def run_bootstrap(options: BootstrapOptions) -> int:
         stack.callback(log.close)
         if warning is not None:
             warn(log, warning)
+        if link_obstacle is not None:
+            warn(log, f"the manifest's link {link_obstacle}; make one for this server with `atoll ticket new-link`")
         if options.archive is not None:  # It may refuse a new identity, which the warning then explains.
             check_archive(options.archive, phases.newest.manifest, signer)
         await stack.enter_async_context(locked.mending(partial(warn, log)))

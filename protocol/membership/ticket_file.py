@@ -9,7 +9,7 @@ import msgspec
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import PeerMisbehaved
 from atoll.protocol.wire.messages import decode, encode
-from atoll.protocol.wire.ticket import Badge, Entry
+from atoll.protocol.wire.ticket import Badge, Entry, Revocation
 from atoll.protocol.wire.transport import Transport
 
 from .ticket_book import MAX_ENTRIES, TicketBook
@@ -57,6 +57,14 @@ class TicketFile:
             warn(f"some of the invitations in {self._path} are damaged; {fix}")
         return None if stored.badge in damaged else stored.badge
 
+    def has_revocations(self) -> bool:
+        """Return whether the file holds a revocation, or may have held one before it was damaged."""
+        try:
+            data = self._read()
+            return data is not None and any(isinstance(entry, Revocation) for entry in decode(data, _Stored).entries)
+        except OSError, PeerMisbehaved:
+            return True
+
     def save(self, seat: Badge | None, entries: list[Entry]) -> None:
         """Replace the file atomically. ``seat`` is the peer's own badge. Raises :class:`OSError`."""
         self._write(encode(_Stored(seat, entries)))
@@ -69,7 +77,7 @@ class TicketFile:
 
     def _write(self, data: bytes) -> None:
         if self._path is not None:
-            replace_file(self._path, data)
+            replace_file(self._path, data, durable=True)
 
 
 class TicketSaver:
@@ -98,11 +106,11 @@ class TicketSaver:
         """Make the next :meth:`save` write the file."""
         self._is_saved = False
 
-    async def save(self) -> None:
-        """Write the file if it is out of date. After a failure, the next call tries again."""
+    async def save(self) -> bool:
+        """Write the file if it is out of date, and return False if that fails. The next call then tries again."""
         async with self._saving:
             if self._is_saved:
-                return
+                return True
             self._is_saved = True
             try:
                 badge = self._own_badge()
@@ -117,3 +125,4 @@ class TicketSaver:
                 self._can_save = False
             else:
                 self._can_save = True
+            return self._can_save

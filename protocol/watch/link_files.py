@@ -7,9 +7,8 @@ from pathlib import Path
 from atoll.protocol.base.disk import replace_file
 from atoll.protocol.base.errors import AtollError, PeerMisbehaved
 from atoll.protocol.base.private_files import make_private_folder
-from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.wire.identity import Ed25519Signer, Signer, load_identity, load_or_create_identity
+from atoll.protocol.wire.identity import Ed25519Signer, Signer
 from atoll.protocol.wire.messages import decode, encode
 from atoll.protocol.wire.private_link import PrivateLink, is_secret, new_secret, split_link, with_secret
 
@@ -106,7 +105,7 @@ class PreparedLink:
 
     def __init__(self, run_files: Path) -> None:
         self.folder = run_files / SERVER_FOLDER
-        self._identity = self.folder / "identity.key"
+        self.identity = self.folder / "identity.key"
         self._files = LinkFiles(self.folder)
 
     @property
@@ -123,32 +122,13 @@ class PreparedLink:
             return
         server = Ed25519Signer.generate()
         make_private_folder(self.folder)
-        replace_file(self._identity, server.marshal(), durable=True)
+        replace_file(self.identity, server.marshal(), durable=True)
         self._files.write(PrivateLink.sign(new_secret(), manifest.run_id, owner, [server.peer_id], now))
 
     def remove(self) -> None:
         """Raises :class:`OSError`."""
-        for file in (self._files.record, self._identity):
+        for file in (self._files.record, self.identity):
             file.unlink(missing_ok=True)
-
-    def give_to(self, state: Path, manifest: Manifest) -> bool:
-        """Copy the identity and the link into the state folder of a first server. Raises :class:`AtollError`.
-
-        Returns:
-            False if the link is of no use there, because the folder has another identity.
-        """
-        link = self.read(manifest)
-        files = LinkFiles(state)
-        if link is None or files.is_private:
-            return True
-        server = load_or_create_identity(state / "identity.key", load_identity(self._identity))
-        if not link.issue.ticket.names(server.peer_id):
-            return False
-        try:
-            files.write(link)
-        except OSError as error:
-            raise folder_error(state, error) from None
-        return True
 
 
 def _start_of(file: Path) -> bytes:

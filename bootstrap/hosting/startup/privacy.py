@@ -9,6 +9,7 @@ from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.signed_manifest import load_signed
 from atoll.protocol.sync.files import files_beside
+from atoll.protocol.watch.first_server import give_prepared_link
 from atoll.protocol.watch.link_files import LinkFiles, PreparedLink
 from atoll.protocol.wire.identity import load_identity
 from atoll.protocol.wire.private_link import PrivateLink, new_secret
@@ -44,11 +45,11 @@ def take_prepared_link(host: Host, source: Path) -> None:
     """Start with the link that was signed together with the manifest in ``source``."""
     if host.options.peer or host.given.call.after is not None:
         return  # A further server gets the link from the first, and the next run keeps the earlier one.
-    is_usable = PreparedLink(files_beside(source)).give_to(host.folder.path, load_signed(source))
-    if not is_usable and host.given.server.key is None:
+    obstacle = give_prepared_link(files_beside(source), host.folder.path, load_signed(source))
+    if obstacle is not None and host.given.server.key is None:
         raise UsageError(
-            f"the link of {source} was signed for another server than {host.folder.identity}; choose a new folder "
-            "with --state, or give --key to sign one for this server"
+            f"the link of {source} {obstacle}; name the folder of the run's server with --state, or give --key to "
+            "sign a new link for this server"
         )
 
 

@@ -12,10 +12,15 @@ import atoll
 from atoll.__main__ import run
 from atoll.bootstrap.hosting.options import ServerOptions
 from atoll.bootstrap.hosting.summary import Summary
+from atoll.protocol.base.state_folder import state_home
+from atoll.protocol.membership.ticket_file import TicketFile
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.watch.hosted_links import note_folder
 from atoll.protocol.watch.link_files import LinkFiles
 from atoll.protocol.wire.address import Multiaddr
 from atoll.protocol.wire.identity import load_identity
+from atoll.protocol.wire.private_link import PrivateLink, new_secret
+from atoll.protocol.wire.ticket import make_revocation
 from tests.real.harness import OWNER, small_manifest, text_folder
 from tests.support.hosting import free_port
 
@@ -195,3 +200,54 @@ def test_a_trial_listens_on_loopback_until_it_gets_a_public_name(host, name):
 def test_a_trial_without_ports_listens_on_loopback():
     served = ServerOptions().as_served(Multiaddr.parse("/ip4/127.0.0.1/tcp/31337"))
     assert (served.listen, served.http) == (["127.0.0.1:31337"], "127.0.0.1:8080")
+
+
+def replace_link(folder, manifest):
+    server = load_identity(folder / "identity.key").peer_id
+    LinkFiles(folder).write(
+        PrivateLink.sign(new_secret(), manifest.run_id, load_identity("owner.key"), [server], 2**31)
+    )
+
+
+def revoke_a_ticket(folder, manifest):
+    revocation = make_revocation(manifest.run_id, load_identity("owner.key"), "ab" * 8)
+    TicketFile(folder, manifest.run_id).save(None, [revocation])
+
+
+def replace_link_and_lose_folder(folder, manifest):
+    replace_link(folder, manifest)
+    shutil.rmtree(folder)
+
+
+def replace_link_and_use_an_earlier_copy(folder, manifest):
+    replace_link(folder, manifest)
+    next(Path("run.files/server").glob("*.folders")).unlink()
+
+
+def replace_link_without_notes(folder, manifest):
+    """This is what release 0.12 has left."""
+    replace_link_and_use_an_earlier_copy(folder, manifest)
+    (state_home() / f"pages/{load_identity(folder / 'identity.key').peer_id}.folders").unlink()
+    note_folder(folder)
+
+
+@pytest.mark.slow_after(2)
+@pytest.mark.parametrize(
+    "end",
+    [
+        replace_link,
+        revoke_a_ticket,
+        replace_link_and_lose_folder,
+        replace_link_and_use_an_earlier_copy,
+        replace_link_without_notes,
+    ],
+)
+def test_what_has_been_revoked_does_not_work_again_in_a_new_folder(host, end):
+    by_hand()
+    first = LINK.findall(host("--manifest", "run.toml").out)
+    assert LINK.findall(host("--manifest", "run.toml", state="trial").out) == first != []
+    old = LinkFiles(Path("server")).read()
+    end(Path("server"), Manifest.load("run.toml"))
+    assert "or give --key" in host("--manifest", "run.toml", state="new").errors[0]
+    assert LINK.findall(host("--manifest", "run.toml", "--key", "owner.key", state="new").out) not in ([], first)
+    assert not old.issue.ticket.names(load_identity("new/identity.key").peer_id)
