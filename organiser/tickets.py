@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from atoll.node.lookup.run_client import RunClient
-from atoll.protocol.base.errors import NetworkError, PeerMisbehaved, TransportError, UsageError
+from atoll.node.reporting.command_warnings import print_warning
+from atoll.protocol.base.errors import NetworkError, PeerMisbehaved, ResourceError, TransportError, UsageError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.chains.census import read_records
 from atoll.protocol.membership.admission import TicketAdmission, ticket_state
@@ -24,7 +25,7 @@ from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Signer, load_identity
 from atoll.protocol.wire.private_link import USES, PrivateLink, new_secret, with_secret
 from atoll.protocol.wire.ticket import LATEST, Entry, Invitation, Ticket, make_issue, make_revocation, public_secret
-from atoll.protocol.wire.transport import Transport
+from atoll.protocol.wire.transport import PeerId, Transport
 
 from .drafts.protection import unchecked_speed
 from .drafts.unused_settings import unused_speed
@@ -58,7 +59,8 @@ class TicketOffice:
 
         Raises:
             UsageError: The run has too many tickets, or ``speed`` is too high.
-            NetworkError: No bootstrap peer stored the ticket.
+            NetworkError: No bootstrap peer answered.
+            ResourceError: None could store the ticket.
         """
         if is_public and self.manifest.access.admit != "earned":
             raise UsageError("only a run with --admit earned has public invitations; give --uses in place of --public")
@@ -97,6 +99,7 @@ class TicketOffice:
         Raises:
             UsageError: Strangers can join the run anyway, or it has too many tickets.
             NetworkError: No bootstrap peer took the link.
+            ResourceError: None could store the revocations.
         """
         assert self.transport is not None
         if self.manifest.access.admit != "ticket":
@@ -121,8 +124,13 @@ class TicketOffice:
                 links.append(with_secret(printable(held.url), link.secret))
             elif held.link == link:  # It has no page.
                 links.append(RunAddress(run_id, self.address.peers, link.invitation(run_id)).with_secret())
+            else:
+                warnings.append(f"the server {server} has not stored the link; check that its disk has room")
         if not links:
-            raise NetworkError("any old link has ended, but no server took the new one; check that one runs, and retry")
+            raise NetworkError(
+                "any old link has ended, but no server has stored the new one; check that one runs and that its disk "
+                "has room, and try again"
+            )
         return {"links": links, "revoked": list(map(self._row, valid)), "warnings": warnings}
 
     def _entries_of(self, ticket: Ticket | None) -> int:
@@ -149,7 +157,8 @@ class TicketOffice:
 
         Raises:
             UsageError: No ticket or several tickets fit, or a peer's name stands for a ticket that others have used.
-            NetworkError: No bootstrap peer stored the revocation.
+            NetworkError: No bootstrap peer answered.
+            ResourceError: None could store the revocation.
         """
         ending = name.lstrip("….")
 
@@ -176,15 +185,25 @@ class TicketOffice:
         stored = await self._publish(make_revocation(self.manifest.run_id, self.owner, row["id"]))
         return self._row(row["id"]) | {"stored_by": stored}
 
-    async def exchange(self) -> int:
-        """Exchange entries with every bootstrap peer, and return how many took part."""
+    async def exchange(self) -> dict[PeerId, bool]:
+        """Exchange entries with every bootstrap peer, and return whether each that took part has stored them."""
         return await self.admission.exchange(min(self.timeout, 10.0))
 
     async def _publish(self, entry: Entry) -> int:
+        """Give an entry to the bootstrap peers, and return how many have stored it."""
         self.admission.add(entry)
-        if not (stored := await self.exchange()):
+        answers = await self.exchange()
+        if not answers:
             raise NetworkError("no server confirmed the change; check that one is running, and try again")
-        return stored
+        failed = [server for server, is_stored in answers.items() if not is_stored]
+        if len(failed) == len(answers):
+            raise ResourceError(
+                "the server cannot write to its state folder, so a restart would undo this change; make room on its "
+                "disk, and repeat the command"
+            )
+        for server in failed:
+            print_warning(f"the server {server} cannot store the change; make room on its disk")
+        return len(answers) - len(failed)
 
     def _row(self, ticket_id: str) -> Row:
         page = self.admission.book.pages[ticket_id]

@@ -107,7 +107,7 @@ def learn_by_date(first: Manifest, volunteers: int, seconds: float, seed: int) -
             if cadence.allows(clock(), advice["values"], run.log.newest.manifest, is_urgent=advice["is_urgent"]):
                 cadence.changed_at = clock()
                 await steering.carry_out(proposal, 0.0, lambda line: None)
-                run.log.load(steering._log.dump())
+                run.log.load(steering.log.dump())
                 outcome.changes.append(f"at {cadence.changed_at:.0f} s: {advice['reason']} {advice['values']}")
 
     async def main() -> None:
@@ -133,7 +133,7 @@ def learn_by_date(first: Manifest, volunteers: int, seconds: float, seed: int) -
         patch.object(steered, "_Judge", Judge),
         patch.object(steered, "start_params", lambda _: start.copy()),
         patch.object(asyncio, "to_thread", _inline),
-        patch("atoll.organiser.steering.live_run.run_in_thread", _inline),
+        patch("atoll.organiser.steering.proposer.run_in_thread", _inline),
         patch("atoll.organiser.tuning.commands.run_in_thread", _inline),
     ):
         run.network.run(main())

@@ -32,7 +32,7 @@ async def propose_extension(
         proposal = await steering.extend(change, rounds=rounds, tokens=tokens)
         proposal.warnings += padding_warnings(tokens, proposal.fill)
     else:
-        epoch = await steering.epoch_tokens(await steering.revised(change))
+        epoch = await steering.proposer.epoch_tokens(await steering.proposer.revised(change))
         proposal = await steering.extend(change, rounds=rounds, tokens=math.ceil(epochs * epoch), epochs=epochs)
         if proposal.own_rounds is None:
             proposal.notes.insert(0, f"an epoch has {epoch * proposal.fill:,.0f} tokens")

@@ -29,7 +29,7 @@ MAX_GROWTH = 16
 async def propose_more_time(steering: Steering, change: Change, seconds: float) -> Proposal:
     """Propose to train for so many seconds longer. It raises like :meth:`.Steering.extend`."""
     phase = await steering.look()
-    current = await steering.current(change)
+    current = await steering.proposer.current(change)
     outlook = await _outlook_of(steering, phase)
     values = change.values(current)
     settings = revise(current, {key: value for key, value in values.items() if not key.startswith("data.")})

@@ -96,7 +96,7 @@ async def propose_permission(steering: Steering, *, server: str | None, until: f
         raise UsageError(f"--server: {server[:80]!r} is not a server of this run; specify one of {', '.join(servers)}")
     epoch = None
     with contextlib.suppress(UsageError):
-        epoch = await steering.epoch_tokens(manifest)
+        epoch = await steering.proposer.epoch_tokens(manifest)
     fields = permission_for(manifest, server, steering.client.wall(), until, epoch)
     fields["max_tokens"] = max(fields["max_tokens"], manifest.tuning.max_tokens)
     proposal = await steering.set(Change(tuple(f"tuning.{key}={value}" for key, value in fields.items())))

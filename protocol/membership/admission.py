@@ -460,13 +460,16 @@ class TicketAdmission(Admission):
 
     # --- the opener's side
 
-    async def introduce(self, peer: PeerId, timeout: float, *, compare: bool = False) -> None:
+    async def introduce(self, peer: PeerId, timeout: float, *, compare: bool = False) -> bool:
         """Show our badge or claim to ``peer``, and check its own.
 
         Args:
             peer: The other peer.
             timeout: Seconds within which it must answer.
-            compare: Whether to exchange entries afterwards. On return, both peers have stored the entries of both.
+            compare: Whether to exchange entries afterwards. On return, both peers have the entries of both.
+
+        Returns:
+            False if ``peer`` has failed to store the entries that were exchanged.
 
         Raises:
             PeerUnreachable: The peer does not answer, refuses us or is not admitted.
@@ -490,7 +493,8 @@ class TicketAdmission(Admission):
                 await send_keys(stream, self.book)
                 await receive_lacking(stream, self.add)
                 await send_lacking(stream, self.book)
-                await receive(stream, bool)
+                return await receive(stream, bool)
+            return True
         except TimeoutError:
             raise PeerUnreachable(f"{peer} does not answer about its ticket") from None
         except (StreamClosed, PeerMisbehaved) as error:
@@ -581,11 +585,12 @@ class TicketAdmission(Admission):
             seconds = min(seconds, self._claim.ticket.expires - now)
         return seconds
 
-    async def exchange(self, timeout: float = PATIENCE) -> int:
-        """Exchange entries with every other bootstrap peer, and return how many took part."""
-        asking = (self.introduce(peer, timeout, compare=True) for peer in self._trusted_servers)
-        errors = await asyncio.gather(*asking, return_exceptions=True)
-        return errors.count(None)
+    async def exchange(self, timeout: float = PATIENCE) -> dict[PeerId, bool]:
+        """Exchange entries with every other bootstrap peer, and return whether each that took part has stored them."""
+        servers = self._trusted_servers
+        asking = (self.introduce(peer, timeout, compare=True) for peer in servers)
+        results = await asyncio.gather(*asking, return_exceptions=True)
+        return {peer: result for peer, result in zip(servers, results, strict=True) if isinstance(result, bool)}
 
     async def _compare(self, peer: PeerId) -> None:
         try:

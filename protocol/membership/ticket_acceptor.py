@@ -120,17 +120,18 @@ class TicketAcceptor:
     async def _send_acceptance(self, stream: Stream, hello: Hello, badge: Badge | None) -> None:
         """Answer an admitted peer, and exchange entries with it if it has asked for that and has other ones."""
         self._lobby.leave(stream)
+        is_stored = True
         if hello.wants_badge or hello.digest:
-            await self._saver.save()  # The opener takes the answer to mean that its badge and entries are stored here.
-        if hello.digest in (b"", self._book.digest):
+            is_stored = await self._saver.save()
+        # An answer without a digest tells the opener that its entries are stored here. Only an exchange can deny that.
+        if not hello.digest or (hello.digest == self._book.digest and is_stored):
             await send(stream, Answer(None, self._wall(), None, badge, b""))
             return
         await send(stream, Answer(None, self._wall(), None, badge, self._book.digest))
         await send_lacking(stream, self._book)
         await send_keys(stream, self._book)
         await receive_lacking(stream, self._admission.add)
-        await self._saver.save()
-        await send(stream, True)
+        await send(stream, await self._saver.save())
 
     def _wall(self) -> float:
         return max(self._admission.now(), 0.0)

@@ -20,7 +20,7 @@ from atoll.protocol.base.refusal_log import Events, Refusals
 from atoll.protocol.membership.admission import TicketAdmission
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.address import peer_of
-from atoll.protocol.wire.messages import Digest, Natural, decode, encode
+from atoll.protocol.wire.messages import NO_DIGEST, Digest, Natural, decode, encode
 from atoll.protocol.wire.transition import MAX_SIGNED, MAX_TRANSITIONS, Announcement
 from atoll.protocol.wire.transport import Admission, PeerId, Stream, Transport
 
@@ -47,7 +47,12 @@ class Summary(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_field
     phase: Digest
     """The id of its newest phase."""
     digest: Digest
-    """The hash of the ids of all records that it shares."""
+    """The hash of the ids of all records that it shares, or zeros if it has failed to store them."""
+
+    @property
+    def is_stored(self) -> bool:
+        """Whether the peer would still hold its records after a restart."""
+        return self.digest != NO_DIGEST
 
 
 class _Ids(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -265,13 +270,20 @@ class PhaseGossip:
             self._told = set(self.log.announcements)
             self._news.set()
             self._changes.pulse()
+        await self._store()
+
+    async def _store(self) -> Summary:
+        """Write the records if they have changed, and return the summary with which to answer a peer."""
         async with self._saving:
-            if self._disk is not None and self._saved != self._noted:
-                noted = self._noted
-                # A failed write is retried after every comparison, and the chain's store already warns of a full disk.
-                with contextlib.suppress(*REFUSED):
-                    await self.transport.offload(self._disk.write, FILE, [self.log.dump()])
-                    self._saved = noted
+            own = _summary(self.log)
+            if self._disk is None or own.digest == self._saved:
+                return own
+            try:
+                await self.transport.offload(self._disk.write, FILE, [self.log.dump()])
+            except REFUSED:  # The chain's store already warns of a full disk.
+                return msgspec.structs.replace(own, digest=NO_DIGEST)
+            self._saved = own.digest
+            return own
 
     async def _run(self) -> None:
         while True:
@@ -288,6 +300,8 @@ class PhaseGossip:
                 if peer not in self._asking:
                     self._asking.add(peer)
                     self._tasks.spawn(self._compare(peer), name=f"phases with {peer}")
+            if self._saved != self._noted:  # A server whose nodes are all offline has no comparison to retry after.
+                await self._store()
             await asyncio.sleep(PAUSE)
 
     async def _compare(self, peer: PeerId) -> None:
@@ -303,10 +317,10 @@ class PhaseGossip:
 
     async def _serve(self, stream: Stream) -> None:
         try:
-            theirs, own = await _receive(stream, Summary), _summary(self.log)
+            theirs, own = await _receive(stream, Summary), await self._store()
             self._heard.pop(stream.peer, None)
             self._heard = dict.fromkeys([*self._heard, stream.peer][-MAX_HEARD:])
-            if self._awaiting and theirs.digest == own.digest:
+            if self._awaiting and theirs.digest == _summary(self.log).digest:
                 self._visits.pulse()
                 await asyncio.sleep(HOLD)
             await _send(stream, encode(own))
@@ -316,7 +330,7 @@ class PhaseGossip:
                 finally:
                     await self._note()
                 await _offer(stream, self.log)
-                await _send(stream, encode(_summary(self.log)))
+                await _send(stream, encode(await self._store()))
             await _receive(stream, Summary)  # Wait for the other side to close, or the answer could be lost.
         except StreamClosed, PeerSlow:
             pass

@@ -83,14 +83,14 @@ class LinkKeeper:
                 self._stored = link
 
     async def serve(self) -> None:
-        """Start answering. The link goes only to the run's servers, and to a peer that has just sent it."""
+        """Start answering. The link goes only to the run's servers, and once stored to a peer that has sent it."""
 
         async def reply(peer: PeerId, request: tuple[PrivateLink | None]) -> bytes:
             (offered,) = request
             self._consider(offered)
             await self._store()
-            has_sent_it = offered is not None and offered == self.link
-            if has_sent_it or self._admission.is_bootstrap(peer):
+            has_taken_it = offered is not None and offered == self.link == self._stored
+            if has_taken_it or self._admission.is_bootstrap(peer):
                 return encode(Held(self.link, self._files.url()))
             return encode(Held())
 

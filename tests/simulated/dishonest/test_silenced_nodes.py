@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from atoll.organiser.steering import live_run
+from atoll.organiser.steering import run_view
 from atoll.organiser.steering.changes import Change
 from atoll.organiser.steering.withdrawal import propose_withdrawal
 from atoll.protocol.archive.transfer import RemoteHistory
@@ -124,7 +124,7 @@ def test_hiding_the_nodes_from_the_list_changes_nothing(tmp_path, monkeypatch):
     async def scenario(terminal):
         step = await run.lose_nodes()
         Thief(run, monkeypatch)
-        monkeypatch.setattr(live_run, "read_records", no_records)
+        monkeypatch.setattr(run_view, "read_records", no_records)
         proposal = await (await terminal.open()).set(LOWER_RATE)
         assert_true(run, proposal.bases[0])
         assert proposal.outer_step == step

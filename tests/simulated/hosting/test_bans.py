@@ -136,7 +136,7 @@ def test_settings_change_before_the_first_commit_unless_a_quorum_has_left(absent
             await terminal.do("set", Change.read(["round.quorum=2"]))
             await terminal.reach(2)
 
-    monkeypatch.setattr("atoll.organiser.steering.live_run.fetch_names", remembered)
+    monkeypatch.setattr("atoll.organiser.steering.run_view.fetch_names", remembered)
     play(manifest(budget=LONG, round={"quorum": 3}), scenario, nodes=2)
 
 

@@ -11,7 +11,6 @@ from atoll.cli.output.phase_history import describe_history, history_of
 from atoll.node.runtime.checks.doctor import check_phases
 from atoll.organiser.steering.changes import Change
 from atoll.organiser.steering.extension import propose_extension
-from atoll.organiser.steering.live_run import Steering
 from atoll.protocol.base.errors import ManifestError, NetworkError, UsageError
 from atoll.protocol.phases.base_choice import BaseFinder
 from atoll.protocol.status.poller import Poller
@@ -121,7 +120,8 @@ def test_an_extension_by_epochs_says_that_the_volunteers_have_exited(monkeypatch
         with pytest.raises(UsageError, match="--epochs needs the size of the data"):
             await terminal.do(propose_extension, NOTHING, epochs=2)
         epoch.append(SimpleNamespace(tokens=3 * 2 * 20 * 4 * 8))
-        monkeypatch.setattr(Steering, "_nodes", staticmethod(lambda chains: frozenset()))
+        monkeypatch.setattr("atoll.organiser.steering.delivery.nodes_in", lambda chains: frozenset())
+        monkeypatch.setattr("atoll.organiser.steering.live_run.nodes_in", lambda chains: frozenset())
         done = await terminal.do(propose_extension, NOTHING, epochs=2)
         assert done["changes"]["budget.rounds"]["after"] == 3 + 6
         assert "nodes exited when the run ended" in terminal.lines[-1]
@@ -211,7 +211,7 @@ def test_a_change_before_the_first_commit_warns_of_the_work_that_a_lost_server_k
         for proposal in (await steering.pause(), await steering.set(Change.read(["outer.lr=0.5"]))):
             assert ["abandons all earlier work" in warning for warning in proposal.warnings] == [True]
 
-    monkeypatch.setattr("atoll.organiser.steering.live_run.fetch_names", names)
+    monkeypatch.setattr("atoll.organiser.steering.run_view.fetch_names", names)
     play(manifest(budget={"rounds": 40}), scenario, nodes=1)
 
 

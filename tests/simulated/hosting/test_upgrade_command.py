@@ -146,7 +146,7 @@ class HostedRun(ServedRun):
 def server_knows_only_itself(monkeypatch):
     """As after a first `atoll host`, which `atoll run` takes for a run that nobody has trained."""
     names = AsyncMock(return_value={BOOTSTRAP.peer_id: "bootstrap"})
-    monkeypatch.setattr("atoll.organiser.steering.live_run.fetch_names", names)
+    monkeypatch.setattr("atoll.organiser.steering.run_view.fetch_names", names)
 
 
 def hosted(first, scenario, folder):

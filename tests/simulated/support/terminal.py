@@ -24,7 +24,7 @@ NOTHING = Change()
 
 @pytest.fixture(autouse=True)
 def no_daemon_threads(monkeypatch, no_threads):
-    monkeypatch.setattr("atoll.organiser.steering.live_run.run_in_thread", asyncio.to_thread)
+    monkeypatch.setattr("atoll.organiser.steering.proposer.run_in_thread", asyncio.to_thread)
 
 
 class Terminal:

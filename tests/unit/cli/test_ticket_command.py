@@ -42,7 +42,7 @@ def test_the_web_page_shows_no_address():
 
 def admission_of(book, is_up=lambda: True):
     async def exchange(timeout):
-        return int(is_up())
+        return {"server": True} if is_up() else {}
 
     def is_full(ticket):
         return len(book.pages[ticket.id].badges) >= ticket.uses

@@ -11,7 +11,7 @@ from ...simulated.support.threads import no_threads  # noqa: F401
 
 @pytest.fixture(autouse=True)
 def no_daemon_threads(monkeypatch, no_threads):  # noqa: F811
-    for module in ("organiser.steering.live_run", "bootstrap.peer.sharing", "protocol.watch.credit_keeper"):
+    for module in ("organiser.steering.proposer", "bootstrap.peer.sharing", "protocol.watch.credit_keeper"):
         monkeypatch.setattr(f"atoll.{module}.run_in_thread", asyncio.to_thread)
 
 

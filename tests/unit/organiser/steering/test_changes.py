@@ -130,14 +130,14 @@ def test_new_data_is_pinned_and_read_from_its_start_and_old_data_continues(made,
 def outdated_steering(manifest, tmp_path, monkeypatch, **data):
     """Return the steering of a run that protocol 7 has trained for 10 outer steps."""
     monkeypatch.setattr("atoll.organiser.steering.upgrade.fetch_data_list", AsyncMock())
-    monkeypatch.setattr(live_run, "check_sharing", AsyncMock(return_value=[]))
+    monkeypatch.setattr("atoll.organiser.steering.proposer.check_sharing", AsyncMock(return_value=[]))
     first = manifest.replace(protocol=7, access={"steerable": True}, data=data).sign(OWNER)
     log = PhaseLog(first, OWNER)
     client = Mock(transport=Mock(wall=lambda: 0.0))
     steering = live_run.Steering(client, Mock(peer_ids=[]), OWNER, log, tmp_path, 1.0)
     steering.look = AsyncMock(return_value=log.newest)
     steering.bases = AsyncMock(return_value=([base(first.run_id, 10)], 10))
-    monkeypatch.setattr(live_run, "await_archive", AsyncMock())
+    monkeypatch.setattr("atoll.organiser.steering.run_view.await_archive", AsyncMock())
     return steering
 
 
@@ -212,7 +212,7 @@ def test_a_run_with_its_own_training_loop_can_be_extended(tmp_path):
 def test_the_current_data_is_handed_over_again_without_a_new_phase(made, monkeypatch, tmp_path):
     log = PhaseLog(made().sign(OWNER), OWNER)
     monkeypatch.setattr(live_run, "check_sharing", AsyncMock(return_value=[]))
-    monkeypatch.setattr(live_run, "hand_over", hand_over := AsyncMock())
+    monkeypatch.setattr("atoll.organiser.steering.delivery.hand_over", hand_over := AsyncMock())
     monkeypatch.setattr(live_run.Steering, "look", AsyncMock(return_value=log.newest))
     run = live_run.Steering(Mock(), Mock(peer_ids=["seed"]), OWNER, log, tmp_path, 1.0)
     proposal = asyncio.run(run.set(Change.read(data=[log.first.data["path"]])))

@@ -40,7 +40,7 @@ def folder(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch, remembering():
         patch.chdir(path)
         patch.setenv("ATOLL_CACHE", str(path / "cache"))
-        patch.setattr(live_run, "check_sharing", AsyncMock(return_value=[]))
+        patch.setattr("atoll.organiser.steering.proposer.check_sharing", AsyncMock(return_value=[]))
         write_text(path / "text.jsonl", 600)
         write_text(path / "held.jsonl", 20)
         write_chats(path / "chats.jsonl")

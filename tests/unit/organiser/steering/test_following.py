@@ -43,7 +43,7 @@ def folder(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch, remembering():
         patch.chdir(path)
         patch.setenv("ATOLL_CACHE", str(path / "cache"))
-        patch.setattr(live_run, "check_sharing", AsyncMock(return_value=[]))
+        patch.setattr("atoll.organiser.steering.proposer.check_sharing", AsyncMock(return_value=[]))
         write_text(path / "text.jsonl", 2000)
         write_text(path / "few.jsonl", 60)
         rows = [
