@@ -99,7 +99,7 @@ class TicketOffice:
         Raises:
             UsageError: Strangers can join the run anyway, or it has too many tickets.
             NetworkError: No bootstrap peer took the link.
-            ResourceError: None could store the revocations.
+            ResourceError: None could store the change.
         """
         assert self.transport is not None
         if self.manifest.access.admit != "ticket":
@@ -109,9 +109,8 @@ class TicketOffice:
         issued = max([int(self.admission.now()), *(issue.issued + 1 for issue in earlier)])
         link = PrivateLink.sign(new_secret(), run_id, self.owner, self.address.peer_ids, issued)
         valid = [issue.ticket.id for issue in earlier if self._row(issue.ticket.id)["state"] != "revoked"]
-        for ticket_id in valid:
-            self.admission.add(make_revocation(run_id, self.owner, ticket_id))
-        await self._publish(link.issue)
+        await self._publish(link.issue)  # If the servers cannot store this, nobody has been shut out in vain.
+        await self._publish(*(make_revocation(run_id, self.owner, ticket_id) for ticket_id in valid))
 
         links, warnings = [], []
         for server in self.address.peer_ids:
@@ -189,9 +188,10 @@ class TicketOffice:
         """Exchange entries with every bootstrap peer, and return whether each that took part has stored them."""
         return await self.admission.exchange(min(self.timeout, 10.0))
 
-    async def _publish(self, entry: Entry) -> int:
-        """Give an entry to the bootstrap peers, and return how many have stored it."""
-        self.admission.add(entry)
+    async def _publish(self, *entries: Entry) -> int:
+        """Give entries to the bootstrap peers, and return how many have stored them."""
+        for entry in entries:
+            self.admission.add(entry)
         answers = await self.exchange()
         if not answers:
             raise NetworkError("no server confirmed the change; check that one is running, and try again")

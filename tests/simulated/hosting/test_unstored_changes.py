@@ -99,7 +99,12 @@ def test_a_ticket_command_fails_until_the_server_has_stored_it(tmp_path, monkeyp
             with pytest.raises(NetworkError, match="no server has stored the new one"):
                 await office.replace_link()
         assert len((await office.replace_link())["links"]) == 1
-        assert LinkFiles(tmp_path).read() is not None
+        link = LinkFiles(tmp_path).read()
+        with monkeypatch.context() as patch:
+            patch.setattr(swarm.files["bootstrap"], "_write", full_disk)
+            with pytest.raises(ResourceError, match="a restart would undo"):
+                await office.replace_link()
+        assert link.issue.ticket.id in [row["id"] for row in (await office.replace_link())["revoked"]]
 
     async def main():
         await swarm.network.host("organiser").run(organiser)
