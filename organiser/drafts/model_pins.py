@@ -8,11 +8,14 @@ import json
 import math
 import os
 import re
+import shutil
 import tempfile
 from collections.abc import Mapping
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
+
+import msgspec
 
 from atoll.node.data.tokens.tokenizer import Tokenizer, load_tokenizer
 from atoll.node.hub.access import REPOSITORY, Snapshot, cache_home, check_space, list_files
@@ -25,11 +28,12 @@ from atoll.node.models.huggingface.derived_files import derived_file
 from atoll.node.models.huggingface.hf import HFSpec
 from atoll.node.models.huggingface.lora import ADAPTER_CONFIG, default_targets
 from atoll.node.models.huggingface.pretrained import BASE_FOLDER
-from atoll.node.models.layer_files import EMBEDDING, HEAD, NORM, Span, WeightFiles, file_of
+from atoll.node.models.layer_files import EMBEDDING, HEAD, MAX_HEADER, NORM, WEIGHTS_INDEX, Span, WeightFiles, file_of
 from atoll.node.models.module_config import ModuleConfig
 from atoll.node.models.staged import StagedSpec
 from atoll.node.reporting.command_warnings import print_warning
 from atoll.protocol.base.errors import ConfigError, ManifestError
+from atoll.protocol.base.private_files import make_private_folder
 from atoll.protocol.sync.locations import is_alias, without_tag
 
 MODEL_PINS = tuple(("model", f"{part}_hash") for part in ("config", "tokenizer", "processor", "weights", "initial"))
@@ -201,20 +205,49 @@ class _Source:
             with files.cache_errors(), path.open("rb") as file:
                 if file.read(len(LFS_POINTER)) == LFS_POINTER:
                     raise ConfigError(f"{path} is a Git LFS pointer, not the file itself; run `git lfs pull` there")
-        with files.cache_errors(), tempfile.TemporaryDirectory() as folder:
-            return files.add_part({name: _without_paths(path, Path(folder)) for name, path in paths.items()})
+        with files.cache_errors():
+            make_private_folder(cache_home())
+            with tempfile.TemporaryDirectory(dir=cache_home()) as folder:
+                return files.add_part({name: _without_paths(path, Path(folder)) for name, path in paths.items()})
 
 
 def _without_paths(file: Path, folder: Path) -> Path:
-    """Return a model's file, or a copy in ``folder`` without settings such as ``_name_or_path``, which no node uses."""
-    if not file.name.endswith("config.json"):
+    """Return a model's file, or a copy in ``folder`` without what no node uses and may name a local path."""
+    copy = folder / file.name
+    if file.suffix == ".safetensors":
+        return _without_metadata(file, copy)
+    if not file.name.endswith(("config.json", WEIGHTS_INDEX)):
         return file
     settings = files.read_settings(file, f"the model's {file.name}")
-    public = files.without_unsafe(settings)
+    if file.name == WEIGHTS_INDEX:
+        metadata = settings.get("metadata")
+        stated = metadata if isinstance(metadata, dict) else {}
+        sizes = {key: value for key, value in stated.items() if isinstance(value, int)}
+        public = {"metadata": sizes, "weight_map": settings.get("weight_map")}
+    else:
+        public = files.without_unsafe(settings)
     if public == settings:
         return file
-    copy = folder / file.name
     copy.write_text(json.dumps(public), "utf-8")
+    return copy
+
+
+def _without_metadata(file: Path, copy: Path) -> Path:
+    """Return a safetensors file, or ``copy`` with the same tensors if its metadata says more than the format."""
+    with file.open("rb") as source:
+        length = int.from_bytes(source.read(8), "little")
+        try:
+            header = msgspec.json.decode(source.read(min(length, MAX_HEADER)), type=dict[str, dict[str, Any] | None])
+        except ValueError, RecursionError:
+            return file  # Loading the model reports the damage.
+        if (header.get("__metadata__") or {}).keys() <= {"format"}:
+            return file
+        check_space(cache_home(), 2 * file.stat().st_size, f"a copy of {file.name} without its metadata")
+        public = msgspec.json.encode(header | {"__metadata__": {"format": "pt"}})
+        public += b" " * (-len(public) % 8)
+        with copy.open("wb") as target:
+            target.write(len(public).to_bytes(8, "little") + public)
+            shutil.copyfileobj(source, target)
     return copy
 
 

@@ -13,6 +13,8 @@ import pytest
 import atoll
 from atoll.__main__ import run
 from atoll.bootstrap.peer.sharing import shared_data
+from atoll.node.models.config import read_model_table
+from atoll.node.models.files import folder_of
 from atoll.organiser.steering import live_run
 from atoll.organiser.steering.changes import Change
 from atoll.organiser.swarm import command as swarm
@@ -130,6 +132,25 @@ def test_a_local_model_its_template_and_its_checkpoint_are_signed_without_their_
     assert_private("next.toml")
     assert second.model["name"] == first.model["name"]
     assert second.model["init_from"].endswith(">/trained")
+
+
+@pytest.mark.parametrize("is_sharded", [False, True])
+def test_the_metadata_of_local_weights_is_not_shared(model, is_sharded):
+    from safetensors.numpy import load_file, save_file
+
+    file = model / "model.safetensors"
+    tensors = load_file(file)
+    if is_sharded:
+        file = file.rename(model / "model-00001-of-00001.safetensors")
+        index = {"metadata": {"total_size": 1, "source": str(model)}, "weight_map": dict.fromkeys(tensors, file.name)}
+        (model / "model.safetensors.index.json").write_text(json.dumps(index))
+    save_file(tensors, file, {"format": "pt", "source": str(model)})
+    original = file.read_bytes()
+    manifest = new_run("--model", model, "--data", f"{SECRET}/train")
+    assert_private("run.toml")
+    shared = load_file(folder_of(read_model_table(manifest.model).pins()["weights"]) / file.name)
+    assert {name: each.tobytes() for name, each in shared.items()} == {n: t.tobytes() for n, t in tensors.items()}
+    assert file.read_bytes() == original
 
 
 def test_a_hosted_run_restarts_and_mounts_its_data_from_another_directory(host, model, tmp_path, monkeypatch):
