@@ -16,7 +16,7 @@ from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.units import several
 
 from .charsets import Decoder
-from .mail_folders import is_discarded, labels_in
+from .mail_folders import is_discarded, junk_in_index, labels_in
 from .mail_history import before_history, stand_in, without_quotes
 from .output import MAX_UNPACKED, Output, Unreadable, check_size, text_output, unseen_text
 from .page_text import PageReader
@@ -86,6 +86,8 @@ def convert_mail(path: Path) -> Output:
 
 def convert_mailbox(path: Path) -> Output:
     """Return a row of JSON for each message in an mbox file. Raises :class:`Unreadable`."""
+    index = Path(f"{path}.msf").absolute()
+    junk = junk_in_index(index)
     reader = _MailReader()
     rows = []
     size = 0
@@ -98,7 +100,7 @@ def convert_mailbox(path: Path) -> Output:
             if start is not None:
                 joined.append(number)
                 message = _parsed(content[:start])
-            if reader.is_discarded(message):
+            if reader.is_discarded(message) or str(message.get("Message-ID", "")).strip("<> \t\n") in junk:
                 reader.lost["discarded"] += 1
                 continue
             text = reader.text_of(message)
@@ -120,7 +122,7 @@ def convert_mailbox(path: Path) -> Output:
         )
     if not rows:
         raise Unreadable("; ".join(["it has no message with text", *losses]))
-    return Output({"": rows}, losses, reader.labels)
+    return Output({"": rows}, losses, reader.labels, [index])
 
 
 def _messages(path: Path) -> Iterator[bytes]:

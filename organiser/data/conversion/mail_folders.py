@@ -1,10 +1,13 @@
-"""Recognises discarded mail, which is spam, deleted or a draft, by its headers and by the name of its folder."""
+"""Recognises discarded mail, which is spam, deleted or a draft, by its headers, its folder and Thunderbird's index."""
 
 import csv
 import re
 import unicodedata
 from collections.abc import Iterable
 from email.message import Message
+from pathlib import Path
+
+from .output import Unreadable, read_whole
 
 _TRASH = (
     "trash|bin|deleted|deleted items|deleted messages|deleted mail|recycle bin|papierkorb|gelöscht|"
@@ -54,6 +57,13 @@ _VERDICTS = re.compile(
     r"|subject: (?:\*+ ?spam ?\*+|\[spam\]|\{spam\??\}))"
 )
 """The headers with which a filter calls a message spam."""
+_MORK = re.compile(
+    r"(?P<columns><\(a=c\)>)|(?P<end>>)|\[\s*-?(?P<row>[0-9A-F]+)"
+    r"|\((?P<key>\^?\w+)\s*(?P<sign>[=^])(?P<value>(?:[^\\)]|\\.)*+)\)",
+    re.DOTALL,
+)
+"""In Thunderbird's index, ``(8A=x)`` defines a column or a value, and ``(^8A=x)`` or ``(^8A^9B)`` is a cell."""
+MIN_JUNK_SCORE = 50
 
 
 def is_discarded_folder(name: str) -> bool:
@@ -76,3 +86,43 @@ def is_discarded(message: Message, labels: Iterable[str]) -> bool:
     is_rescued = re.search(r"(?im)^x-(mozilla-keys|keywords): .*\bno[nt]junk", headers)  # By its owner.
     is_spam = _VERDICTS.search(headers) is not None and not is_rescued
     return is_flagged or is_spam or any(map(is_discarded_folder, labels))
+
+
+def junk_in_index(index: Path) -> set[str]:
+    """Return the ids of the messages that Thunderbird's index of a mailbox marks as junk. The index may be missing.
+
+    Raises:
+        Unreadable: The mailbox still holds deleted or moved mail. In that of an IMAP account, no header marks it.
+    """
+    rows = _rows_of(read_whole(index).decode("latin-1")) if index.is_file() else []
+    if any(row.get("expungedBytes", "").strip("0") for row in rows):
+        raise Unreadable(
+            "it still holds deleted mail or junk; in Thunderbird, right-click the folder and choose Compact"
+        )
+    scores = {row.get("message-id", ""): row.get("junkscore", "") for row in rows}
+    return {name for name, score in scores.items() if name and score.isdecimal() and int(score) >= MIN_JUNK_SCORE}
+
+
+def _rows_of(index: str) -> list[dict[str, str]]:
+    """Return the cells of each row in an index. Changes are appended to the file, so the last value counts."""
+    columns: dict[str, str] = {}
+    values: dict[str, str] = {}
+    rows: dict[str, dict[str, str]] = {}
+    defined = values
+    row: dict[str, str] = {}
+    for part in _MORK.finditer(index):
+        if part["columns"] or part["end"]:
+            defined = columns if part["columns"] else values
+        elif part["row"]:
+            row = rows.setdefault(part["row"], {})
+        elif part["key"].startswith("^"):
+            value = values.get(part["value"], "") if part["sign"] == "^" else _unescaped(part["value"])
+            row[columns.get(part["key"][1:], "")] = value
+        else:
+            defined[part["key"]] = _unescaped(part["value"])
+    return list(rows.values())
+
+
+def _unescaped(value: str) -> str:
+    escape = r"\\\r?\n|\\(.)|\$([0-9A-F]{2})"
+    return re.sub(escape, lambda found: chr(int(found[2], 16)) if found[2] else found[1] or "", value)

@@ -15,6 +15,7 @@ from .notation import LOWERED, RAISED, at_level, counted_in_font, is_private
 from .office_hidden import empty, hide_beside_slide, hide_in_open_document, size_of_slides
 from .office_xml import Element, attribute, parse_part, tag_of
 from .output import Unreadable, open_office_file
+from .slide_colours import Presentation, hide_unseen_in_open_slides
 
 _SLIDE = re.compile(r"ppt/slides/[^/]*\.xml")
 _MANIFEST = "META-INF/manifest.xml"
@@ -37,17 +38,21 @@ def rewritten(path: Path, lost: Counter[str]) -> bytes:
         if _MANIFEST in names and parse_part(archive, _MANIFEST).find(".//{*}encryption-data") is not None:
             raise Unreadable(f"it is encrypted; save it as {path.suffix} without a password")
         slide_size = size_of_slides(archive)
+        presentation = Presentation(archive)
         for name in dict.fromkeys(names):
             if name == "content.xml":
                 root = parse_part(archive, name)
                 sheets = [parse_part(archive, "styles.xml")] if "styles.xml" in names else []
-                hide_in_open_document(root, sheets, _Styles([*sheets, root]).of, lost)
-                _rewrite_open_document(root, _Styles([*sheets, root]), lost, any(map(_paints, [*sheets, root])))
+                styles = _Styles([*sheets, root])
+                hide_in_open_document(root, sheets, styles.of, lost)
+                hide_unseen_in_open_slides(root, sheets, styles.of, lost)
+                _rewrite_open_document(root, styles, lost, any(map(_paints, [*sheets, root])))
                 copy.writestr(name, etree.tostring(root))
             elif _SLIDE.fullmatch(name):
                 root = parse_part(archive, name)
                 hide_beside_slide(root, slide_size, lost)
                 _rewrite_slide(root, lost)
+                presentation.hide_unseen(root, name, lost)
                 replace_charts(root, archive, name, lost)
                 lost["objects"] += len(root.xpath("//*[local-name() = 'graphicData'][contains(@uri, '/ole')]"))
                 copy.writestr(name, etree.tostring(root))

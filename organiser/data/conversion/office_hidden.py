@@ -24,15 +24,37 @@ class Size(NamedTuple):
 _Point = tuple[float, float]
 
 
+class Box(NamedTuple):
+    """An upright rectangle."""
+
+    left: float
+    top: float
+    right: float
+    bottom: float
+
+    @classmethod
+    def around(cls, corners: list[_Point]) -> Box:
+        xs, ys = zip(*corners, strict=True)
+        return cls(min(xs), min(ys), max(xs), max(ys))
+
+    def holds(self, other: Box) -> bool:
+        is_across = self.left <= other.left and other.right <= self.right
+        return is_across and self.top <= other.top and other.bottom <= self.bottom
+
+    def meets(self, other: Box) -> bool:
+        return (
+            self.left < other.right and other.left < self.right and self.top < other.bottom and other.top < self.bottom
+        )
+
+
 def empty(element: Element) -> None:
     element.text = None
     del element[:]
 
 
-def _is_beside(corners: list[_Point], slide: Size) -> bool:
-    xs, ys = zip(*corners, strict=True)
-    is_before = (max(xs) <= 0 and min(xs) < 0) or (max(ys) <= 0 and min(ys) < 0)
-    return is_before or min(xs) >= slide.width or min(ys) >= slide.height
+def _is_beside(box: Box, slide: Size) -> bool:
+    is_before = (box.right <= 0 and box.left < 0) or (box.bottom <= 0 and box.top < 0)
+    return is_before or box.left >= slide.width or box.top >= slide.height
 
 
 def _turned(point: _Point, angle: float) -> _Point:
@@ -57,17 +79,23 @@ def hide_beside_slide(slide: Element, size: Size | None, lost: Counter[str]) -> 
     for properties in slide.findall(".//{*}cNvPr[@hidden='true']"):
         properties.set("hidden", "1")
     for shape in list(slide.iter("{*}sp", "{*}graphicFrame")) if size else ():
-        frame = next(iter(shape.findall("{*}spPr/{*}xfrm") + shape.findall("{*}xfrm")), None)
-        if frame is None or size is None:  # A placeholder stands where its layout puts it.
-            continue
-        corners = [_placed((x, y), frame) for x in (0, 1) for y in (0, 1)]
-        for group in shape.iterancestors("{*}grpSp"):
-            frame = group.find("{*}grpSpPr/{*}xfrm")
-            if frame is not None:
-                corners = [_placed(_within_group(corner, frame), frame) for corner in corners]
-        if _is_beside(corners, size):
+        box = box_on_slide(shape)
+        if box and size and _is_beside(box, size):
             lost["beside"] += tag_of(shape) == "graphicFrame" or bool("".join(shape.itertext()).strip())
             empty(shape)
+
+
+def box_on_slide(shape: Element) -> Box | None:
+    """Return the box around a shape of PowerPoint, or None for a placeholder that stands where its layout puts it."""
+    frame = next(iter(shape.findall("{*}spPr/{*}xfrm") + shape.findall("{*}xfrm")), None)
+    if frame is None:
+        return None
+    corners = [_placed((x, y), frame) for x in (0, 1) for y in (0, 1)]
+    for group in shape.iterancestors("{*}grpSp"):
+        frame = group.find("{*}grpSpPr/{*}xfrm")
+        if frame is not None:
+            corners = [_placed(_within_group(corner, frame), frame) for corner in corners]
+    return Box.around(corners)
 
 
 def _within_group(point: _Point, frame: Element) -> _Point:
@@ -190,11 +218,16 @@ def _hide_beside_page(parent: Element, size: Size, lost: Counter[str]) -> None:
         if tag_of(shape) in ("g", "a"):  # The shapes of a group have the page's coordinates.
             _hide_beside_page(shape, size, lost)
             continue
-        left, top, width, height = (_inches(attribute(shape, name)) for name in ("x", "y", "width", "height"))
-        corners = [(left + x, top + y) for x in (0, width) for y in (0, height)]
-        if placement := _PLACEMENT.fullmatch(attribute(shape, "transform") or ""):
-            turned = (_turned(corner, -float(placement[1] or 0)) for corner in corners)
-            corners = [(x + _inches(placement[2]), y + _inches(placement[3])) for x, y in turned]
-        if _is_beside(corners, size):
+        if _is_beside(box_on_page(shape), size):
             lost["beside"] += bool("".join(shape.itertext()).strip())
             empty(shape)
+
+
+def box_on_page(shape: Element) -> Box:
+    """Return the box around a shape of OpenDocument, in inches."""
+    left, top, width, height = (_inches(attribute(shape, name)) for name in ("x", "y", "width", "height"))
+    corners = [(left + x, top + y) for x in (0, width) for y in (0, height)]
+    if placement := _PLACEMENT.fullmatch(attribute(shape, "transform") or ""):
+        turned = (_turned(corner, -float(placement[1] or 0)) for corner in corners)
+        corners = [(x + _inches(placement[2]), y + _inches(placement[3])) for x, y in turned]
+    return Box.around(corners)

@@ -1,10 +1,12 @@
-"""Recognises the elements of a page that are laid out but cannot be seen: transparent, tiny, clipped or far away."""
+"""Recognises the elements of a page that cannot be seen: transparent, tiny, clipped, covered or far away."""
 
 import re
+from collections.abc import Callable
 from typing import Any
 
 from tinycss2.color4 import parse_color
 
+from .office_hidden import Box
 from .office_xml import Element
 from .output import MIN_CHANGE
 
@@ -24,6 +26,13 @@ _EFFECTS = (
 """With these, the colours of an element do not tell how its text looks."""
 _REVEALED = re.compile(r"data-(aos|w-id|sal|scroll|animat|framer)")
 """The attributes of libraries that fade an element in when the reader scrolls to it."""
+_SEE_THROUGH = ("transform", "transition", "animation", "filter", "mix-blend-mode", "mask", "clip", "clip-path")
+"""With these, a box may move away or let something show."""
+_LIFTING = ("position", "z-index", "isolation", "will-change", "opacity", *_SEE_THROUGH)
+"""With these, an element may be painted above a positioned box."""
+_MAX_COVERS = 100
+_UNKNOWN_SIZE = 1e9
+"""Stands for the pixels of a box that its content sizes. Only a length in per cent reaches its far side."""
 
 
 def is_concealed(element: Element, style: Style, *, has_scripts: bool) -> bool:
@@ -45,6 +54,71 @@ def is_concealed(element: Element, style: Style, *, has_scripts: bool) -> bool:
     # In the flow of a page, it would leave a hole. A tooltip or a dialog floats above the page instead.
     may_move = _is_set(style, "transition") or _is_set(style, "transform") or any(map(_REVEALED.match, element.keys()))
     return not (has_scripts and may_move and not is_afloat)
+
+
+def covered_parts(parent: Element, style_of: Callable[[Element], Style]) -> set[Element]:
+    """Return the children that lie under an opaque sibling, and ``parent`` if its own text does.
+
+    No page is laid out here. So a sibling counts if it fills ``parent``, or if both state their places.
+    """
+    children = [child for child in parent if isinstance(child.tag, str)]
+    outer = style_of(parent)
+    width, height = (_pixels(outer.get(size, ""), 0) or _UNKNOWN_SIZE for size in ("width", "height"))
+    whole = Box(0, 0, width, height)
+    layers = {child: (_number(style_of(child).get("z-index", "")), order) for order, child in enumerate(children)}
+    boxes = {child: box for child in children if (box := _box_of(style_of(child), whole))}
+    covered: set[Element] = set()
+    for cover in [child for child in boxes if _is_opaque(style_of(child))][-_MAX_COVERS:]:
+        is_filling = boxes[cover].holds(whole) and _is_set(outer, "position") and layers[cover][0] >= 0
+        if is_filling:
+            covered.add(parent)
+        for child in children:
+            is_within = is_filling or (child in boxes and boxes[cover].holds(boxes[child]))
+            if not is_within or child is cover:
+                continue
+            if _is_set(style_of(child), "position"):
+                is_below = layers[child] < layers[cover]
+                lifting: tuple[str, ...] = ("z-index", "transform", "transition", "animation")
+                parts = child.iterdescendants("*")
+            else:
+                is_below = True
+                lifting = _LIFTING
+                parts = child.iter("*")
+            if is_below and not any(_is_set(style_of(part), name) for part in parts for name in lifting):
+                covered.add(child)
+    return covered
+
+
+def _is_opaque(style: Style) -> bool:
+    colour = _colour(style.get("background-color", ""))
+    is_shown = style.get("display") != "none" and style.get("visibility", "visible") == "visible"
+    is_plain = style.get("opacity", "1") == "1" and not any(_is_set(style, name) for name in _SEE_THROUGH)
+    return colour is not None and colour.alpha == 1 and is_shown and is_plain
+
+
+def _box_of(style: Style, whole: Box) -> Box | None:
+    """Return where an absolutely positioned element lies, if its style tells."""
+    if style.get("position") != "absolute":
+        return None
+    across = _extent(style, "left", "width", "right", whole.right)
+    down = _extent(style, "top", "height", "bottom", whole.bottom)
+    return Box(across[0], down[0], across[1], down[1]) if across and down else None
+
+
+def _extent(style: Style, near: str, size: str, far: str, whole: float) -> tuple[float, float] | None:
+    start, length, margin = (_pixels(style.get(name, ""), whole) for name in (near, size, far))
+    if start is not None and length is not None:
+        return start, start + length
+    return None if start is None or margin is None else (start, whole - margin)
+
+
+def _pixels(length: str, whole: float) -> float | None:
+    found = re.fullmatch(r"(-?\d+(?:\.\d+)?)(px|pt|%|)", length)
+    return float(found[1]) * {"%": whole / 100, "pt": 4 / 3}.get(found[2], 1) if found else None
+
+
+def _number(value: str) -> float:
+    return _pixels(value, 0) or 0
 
 
 def has_invisible_font(style: Style) -> bool:

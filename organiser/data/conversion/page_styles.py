@@ -29,6 +29,7 @@ _MAX_NESTING = 30
 _PROPERTIES = re.compile(
     r"(?:-webkit-(?=background-clip))?(display|visibility|content-visibility|vertical-align|text-decoration|white-space"
     r"|list-style|font|font-family|font-size|opacity|color|color-scheme|left|top|right|text-indent|text-shadow|clip"
+    r"|bottom|inset|z-index|isolation|will-change|mask"
     r"|clip-path|overflow|(?:max-)?(?:height|width)|min-height|flex|transform|transition|animation|filter|box-shadow"
     r"|mix-blend-mode|background(?:-color|-image|-clip)?|-webkit-text-(?:stroke|fill-color)|float|position"
     r"|(?:margin|padding)(?:-left|-right|-inline(?:-start|-end)?)?)(?:-line|-type|-name|-property|-grow|-y)?"
@@ -170,6 +171,8 @@ def _declared(nodes: list[Any], is_important: bool) -> Style:
 def _longhands(name: str, value: str) -> Style:
     if name in ("margin", "padding"):  # Of "margin: 0 4px", only the horizontal part separates words.
         return {name: (value.split()[1:] or [value])[0]}
+    if name == "inset":
+        return dict.fromkeys(("top", "right", "bottom", "left"), value)
     if name == "background":
         return {
             "background-color": value,
@@ -248,6 +251,7 @@ class PageStyles:
         self.is_complete = True
         """Whether all sheets that the page links are at hand."""
         self._sheet_at = sheet_at
+        self._found: dict[Element, Style] = {}
         self._linked: set[str] = set()
         self._sheets: list[tuple[_Sheet, Layer]] = []
         self._layers: dict[Layer, int] = {}
@@ -289,6 +293,11 @@ class PageStyles:
 
     def of(self, element: Element) -> Style:
         """Return the style of an element, without what it inherits."""
+        if element not in self._found:
+            self._found[element] = self._cascade(element)
+        return self._found[element]
+
+    def _cascade(self, element: Element) -> Style:
         ranked = []
         for number, (sheet, layer) in enumerate(self._sheets):
             self._nodes[element].count(1)

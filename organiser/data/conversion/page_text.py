@@ -9,7 +9,7 @@ from .equations import from_mathml
 from .notation import LOWERED, RAISED, UNKNOWN, Span, at_level, counted_in_font, unknown_signs, written
 from .office_xml import Element
 from .output import Unreadable, check_size, unseen_text
-from .page_concealment import WHITE_PAGE, Style, colours_of, has_invisible_font, is_concealed
+from .page_concealment import WHITE_PAGE, Style, colours_of, covered_parts, has_invisible_font, is_concealed
 from .page_styles import PageStyles, Sheets, is_hidden, is_set_apart
 from .page_tree import MAX_DEPTH, MAX_TAGS, parse_page, too_deep
 from .word_lists import list_number
@@ -80,6 +80,7 @@ class PageReader:
         self._has_scripts = False
         self._counts: Counter[str] = Counter()
         self._contents: dict[Element, _Content] = {}
+        self._covered: set[Element] = set()
         self._numbers: dict[Element, int] = {}
         """The number of the next item in each list."""
 
@@ -88,6 +89,7 @@ class PageReader:
         root = parse_page(html)
         self._styles = PageStyles(root, location, self._sheets)
         self._contents = _contents(root)
+        self._covered = set()
         self._numbers = {}
         self._has_scripts = root.find(".//script") is not None or location.startswith("http")  # MHTML drops them.
         style = self._style(root, WHITE_PAGE)
@@ -106,9 +108,14 @@ class PageReader:
 
     def _inside(self, parent: Element, style: Style, depth: int) -> str:
         gap = " " if style.get("display", "").endswith(("flex", "grid")) else ""
-        texts = [self._characters(parent.text, style)]
+        covered = covered_parts(parent, self._styles.of) if len(parent) else set()
+        if parent in covered and self._is_main_part(parent):  # A script removes what covers a page while it loads.
+            covered = set()
+        self._covered |= covered - {parent}
+        own = style | {"visibility": "hidden"} if parent in covered else style
+        texts = [self._characters(parent.text, own)]
         for child in parent:
-            texts += [self._element(child, style, depth + 1), self._characters(child.tail, style)]
+            texts += [self._element(child, style, depth + 1), self._characters(child.tail, own)]
         return gap.join(texts)
 
     def _characters(self, stored: str | None, style: Style) -> str:
@@ -195,7 +202,8 @@ class PageReader:
         parts = map(self._styles.of, element.iter("*"))
         if style.get("visibility") == "hidden" and any(part.get("visibility") == "visible" for part in parts):
             style = style | {"visibility": ""}  # Unlike the other ways to hide an element, a part can undo this one.
-        if is_closed or is_hidden(style) or is_concealed(element, style, has_scripts=self._has_scripts):
+        is_unseen = element in self._covered or is_concealed(element, style, has_scripts=self._has_scripts)
+        if is_closed or is_hidden(style) or is_unseen:
             self._counts["hidden"] += content.length
             return True
         return False

@@ -2,6 +2,7 @@
 
 import functools
 import io
+import zipfile
 
 import openpyxl
 import pytest
@@ -9,11 +10,12 @@ from openpyxl.formatting.rule import FormulaRule
 from openpyxl.styles import Font, PatternFill
 from openpyxl.styles.colors import Color
 
-from atoll.organiser.data.conversion.store import PAGE, convert
+from atoll.organiser.data.conversion.output import Unreadable
+from atoll.organiser.data.conversion.store import MAILBOX, PAGE, convert
 
 from ...node.data.inputs import put
-from .originals import document, page, pdf, run
-from .visible_files import convert_as, open_document
+from .originals import document, page, pdf, run, zipped
+from .visible_files import convert_as, open_document, slides
 
 UNSEEN = "left out 4 characters that cannot be seen"
 
@@ -192,6 +194,9 @@ def test_white_text_in_a_document_needs_a_ground(converted, name):
     assert ("code" not in text, losses == ["hidden text is left out"]) == (is_hidden, is_hidden)
 
 
+COVER = "position:absolute;background:black"
+FILLING = "top:0;left:0;width:100%;height:100%"
+PLACE = "top:0;left:0;width:90px;height:20px"
 HIDDEN_ON_A_PAGE = [
     "<div style='opacity:0'><p style='opacity:1'>code</div>",
     "<script></script><p style='opacity:0'>code",
@@ -215,8 +220,21 @@ HIDDEN_ON_A_PAGE = [
     "<p><font color=#FFFFFF>code</font>",
     "<div style='background:black'><p style='color:rgb(0,0,0)'>code</div>",
     "<table><tr style='opacity:0'><td>code</table>",
+    f"<span style='position:relative'>code<span style='{COVER};inset:0'></span></span>",
+    f"<div style='position:relative'><p>code</p><div style='{COVER};{FILLING}'></div></div>",
+    f"<div style='position:relative'><div style='{COVER};{FILLING}'></div><p>code</p></div>",
+    f"<div style='position:relative;width:90px;height:9px'>code<p style='{COVER};{PLACE}'></div>",
+    f"<p style='position:absolute;{PLACE}'>code<p style='{COVER};{PLACE}'>",
+    f"<p style='{COVER};{PLACE};z-index:2'><p style='position:absolute;{PLACE};z-index:1'>code",
 ]
 SHOWN_ON_A_PAGE = [
+    f"<div style='position:relative'>code<p style='{COVER};inset:0;opacity:.5'></div>",
+    f"<div style='position:relative'>code<p style='{COVER};inset:0;background:#0008'></div>",
+    f"<div style='position:relative'>code<p style='{COVER};inset:0;z-index:-1'></div>",
+    f"<div style='position:relative'>code<p style='{COVER};inset:0;display:none'></div>",
+    f"<div style='position:relative'>code<p style='{COVER};{PLACE}'></div>",
+    f"<div style='position:relative'><p style='{COVER};inset:0'><div><p style='position:relative'>code</div></div>",
+    f"<p style='{COVER};{PLACE}'><p style='position:absolute;{PLACE}'>code",
     "<div style='visibility:hidden'><p style='visibility:visible'>code</div>",
     "<p style='color:#ddd;opacity:.4'>code",
     "<div style='font-size:0'> <p style='font-size:14px'>code</div>",
@@ -255,3 +273,108 @@ def test_the_style_sheets_beside_a_page_are_applied_as_they_now_are(tmp_path, ad
     assert convert(site / "docs/a.html", PAGE).parts[""].read_text() == "10⁶\ncode\n"
     (site / "css/c.css").write_text(".note{display:none}")
     assert convert(site / "docs/a.html", PAGE).parts[""].read_text() == "10⁶\n"
+
+
+def paint(colour):
+    kind = "srgbClr" if len(colour) == 6 else "schemeClr"
+    return f'<a:solidFill><a:{kind} val="{colour}"/></a:solidFill>'
+
+
+def box(text="", ink="", fill="", left=100, width=200, more=""):
+    place = f'<a:xfrm><a:off x="{left}" y="100"/><a:ext cx="{width}" cy="100"/></a:xfrm><a:prstGeom prst="rect"/>'
+    body = f"<txBody><a:p><a:r><a:rPr>{ink}</a:rPr><a:t>{text}</a:t></a:r></a:p></txBody>"
+    return f'<sp><nvSpPr><cNvPr id="{left}"/><nvPr/></nvSpPr><spPr>{place}{fill}</spPr>{more}{body}</sp>'
+
+
+def deck(shapes, master="", background=""):
+    """Return slides with a layout, a master and a theme, whose bg1 is white and whose accent1 is navy."""
+    with zipfile.ZipFile(io.BytesIO(slides(box("a", left=700) + shapes))) as archive:
+        files = {name: archive.read(name).decode() for name in archive.namelist()}
+    spaces = files["ppt/slides/a.xml"].removeprefix("<sld ").partition(">")[0]
+    links = files["ppt/slides/_rels/a.xml.rels"].replace("/chart", "/{0}", 1).replace("charts/c", "{0}s/a")
+    colours = '<a:lt1><a:sysClr lastClr="FFFFFF"/></a:lt1><a:accent1><a:srgbClr val="000080"/></a:accent1>'
+    sheet = f"<cSld>{background}<spTree>{master}</spTree></cSld>"
+    files |= {
+        "ppt/slides/_rels/a.xml.rels": links.format("slideLayout"),
+        "ppt/slideLayouts/a.xml": f"<sldLayout {spaces}><cSld><spTree/></cSld></sldLayout>",
+        "ppt/slideLayouts/_rels/a.xml.rels": links.format("slideMaster"),
+        "ppt/slideMasters/a.xml": f'<sldMaster {spaces}>{sheet}<clrMap bg1="lt1"/></sldMaster>',
+        "ppt/slideMasters/_rels/a.xml.rels": links.format("theme"),
+        "ppt/themes/a.xml": f"<a:theme {spaces}><a:clrScheme>{colours}</a:clrScheme></a:theme>",
+    }
+    return zipped(files)
+
+
+def open_deck(shapes, page=""):
+    styles = {"W": 's:color="#ffffff"', "N": 'd:fill="solid" d:fill-color="#000080"'}
+    sheet = "".join(f'<s:style s:name="{name}"><s:properties {form}/></s:style>' for name, form in styles.items())
+    first = "<d:frame><d:text-box><t:p>a</t:p></d:text-box></d:frame>"
+    return open_document("presentation", f"<d:page {page}>{first}{shapes}</d:page>", f"<o:styles>{sheet}</o:styles>")
+
+
+WHITE_BOX = box("code", paint("FFFFFF"))
+NAVY = paint("accent1")
+NAVY_SLIDE = f"<bg><bgPr>{NAVY}</bgPr></bg>"
+WHITE_FONT = '<style><a:fillRef idx="1"><a:schemeClr val="accent1"/></a:fillRef><a:fontRef><a:schemeClr val="lt1"/>'
+WHITE_FONT += "</a:fontRef></style>"
+AREA = 'd:x="1cm" d:y="1cm" d:width="5cm" d:height="2cm"'
+WHITE_FRAME = f'<d:frame {AREA}><d:text-box><t:p><t:span t:style-name="W">code</t:span></t:p></d:text-box></d:frame>'
+NAVY_RECTANGLE = f'<d:rect d:style-name="N" {AREA}/>'
+SLIDES = {
+    "hidden white.pptx": deck(WHITE_BOX),
+    "hidden by the theme.pptx": deck(box("code", paint("bg1"))),
+    "hidden without a fill.pptx": deck(box("code", "<a:noFill/>")),
+    "hidden on a navy slide.pptx": deck(box("code", paint("000080")), background=NAVY_SLIDE),
+    "hidden beside a shape.pptx": deck(box(fill=NAVY, left=400) + WHITE_BOX),
+    "hidden in a cleared shape.pptx": deck(box("code", fill="<a:noFill/>", more=WHITE_FONT)),
+    "hidden under a shape.pptx": deck(box("code") + box(fill=NAVY, left=50, width=300)),
+    "partly under a shape.pptx": deck(box("code") + box(fill=NAVY, left=250)),
+    "in a shape.pptx": deck(box("code", more=WHITE_FONT)),
+    "on a shape.pptx": deck(box(fill=NAVY, left=250) + WHITE_BOX),
+    "on a picture.pptx": deck("<pic><spPr/></pic>" + WHITE_BOX),
+    "on the master's shape.pptx": deck(WHITE_BOX, master=box(fill=NAVY)),
+    "on a navy slide.pptx": deck(WHITE_BOX, background=NAVY_SLIDE),
+    "highlighted.pptx": deck(box("code", paint("FFFFFF") + "<a:highlight/>")),
+    "hidden white.odp": open_deck(WHITE_FRAME),
+    "hidden under a shape.odp": open_deck(WHITE_FRAME.replace('"W"', '""') + NAVY_RECTANGLE),
+    "on a shape.odp": open_deck(NAVY_RECTANGLE + WHITE_FRAME),
+    "on a navy slide.odp": open_deck(WHITE_FRAME, 'd:style-name="N"'),
+}
+
+
+@pytest.mark.parametrize("name", SLIDES)
+def test_a_slide_gives_the_text_that_stands_out_from_its_ground(converted, name):
+    expected = ("a", ["hidden text is left out"]) if name.startswith("hidden") else ("a\ncode", [])
+    assert converted(name, SLIDES[name]) == expected
+
+
+def test_a_page_under_its_loading_screen_stays(converted):
+    html = f"<body style='position:relative'><p>code</p><div style='{COVER};inset:0'></div>"
+    assert converted("a.html", html) == ("code", [])
+
+
+INDEX = """// <!-- <mdb:mork:z v="1.4"/> -->
+< <(a=c)> // (f=iso-8859-1)
+  (80=ns:msg:db:row:scope:msgs:all)(83=message-id)(A4=expungedBytes)(BE
+    =junkscore)>
+<(80=1$24a@example.org)(83=2\\
+@example.org)(84=100)(85=A subject \\) [with] <signs>)>
+{1:^80 {(k^96:c)(s=9)} [1(^83^80)(^BE^84)] [2(^83^83)(^BE=0)]}
+{1:^9F {(k^A0:c)(s=9u)} [1(^A4=0)]}
+"""
+
+
+def test_thunderbirds_index_tells_what_is_junk_or_not_yet_compacted(tmp_path):
+    names = ("1$a", "2")
+    inbox = "".join(f"From - Sat Jan 09 10:00:00 2027\nMessage-ID: <{n}@example.org>\nTo: b\n\nNo {n}\n" for n in names)
+
+    def used(changes):
+        put(tmp_path, {"Inbox": inbox, "Inbox.msf": INDEX + changes})
+        text = convert(tmp_path / "Inbox", MAILBOX).parts[""].read_text()
+        return [name for name in names if f"No {name}" in text]
+
+    assert used("") == ["2"]
+    assert used("@$${2{@[1:^80(^BE=0)][2:^80(^BE^84)]@$$}2}@") == ["1$a"]
+    with pytest.raises(Unreadable, match="choose Compact"):
+        used("[1:^9F(^A4=4d2)]")
+    assert used("[1:^9F(^A4=4d2)][1:^9F(^A4=0)]") == ["2"]
