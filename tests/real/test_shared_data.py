@@ -1,6 +1,7 @@
 """A volunteer gets what ``atoll data show --save`` writes, and nothing else of the organiser's files."""
 
 import io
+import random
 from pathlib import Path
 
 import openpyxl
@@ -17,6 +18,7 @@ from atoll.node.data.tokens.tokenizer import ByteTokenizer
 from atoll.node.models.config import read_model_table
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.rules.manifest import Manifest
+from tests.support.keys import generated
 from tests.unit.node.data.inputs import DOCS, TEXT, jsonl, put
 from tests.unit.organiser.data.originals import page, pdf, workbook
 from tests.unit.organiser.data.visible_files import SEPARATOR, mail
@@ -26,7 +28,7 @@ from .harness import place
 
 pytestmark = pytest.mark.long
 PRIVATE = "Zq7private"
-TOKEN = f"hf_{PRIVATE}{'aB' * 12}"
+TOKEN = generated(f"ghp_{PRIVATE}<any 26>", random.Random(0))
 KEY = f"-----BEGIN OPENSSH PRIVATE KEY-----\n{PRIVATE * 7}\n-----END OPENSSH PRIVATE KEY-----\n"
 
 

@@ -184,8 +184,9 @@ class RowWriter:
             text = rest + "".join(batch)
             end = len(text)
             if end - len(rest) >= BLOCK:
-                end = text.rfind("\n", 0, end - LONGEST_SECRET) + 1 or end - LONGEST_SECRET
-            if may_have_secret(text):
+                end = max(end - LONGEST_SECRET, 0)
+                end = text.rfind("\n", 0, end) + 1 or end
+            if end and may_have_secret(text):
                 end = end_of_secrets(text, end)
                 yield self._masked(text[:end])
             else:
@@ -194,13 +195,13 @@ class RowWriter:
         if rest:
             yield self._masked(rest)
 
-    def _masked(self, value: Any) -> Any:
-        """Return a value of JSON without the secrets in its strings."""
+    def _masked(self, value: Any, name: str = "") -> Any:
+        """Return a value of JSON without the secrets in its strings. ``name`` is its key, such as ``api_key``."""
         if isinstance(value, str):
-            value, count = masked(value)
+            value, count = masked(value, name)
             self.secrets += count
         elif isinstance(value, dict):
-            return {self._masked(key): self._masked(item) for key, item in value.items()}
+            return {self._masked(key): self._masked(item, key) for key, item in value.items()}
         elif isinstance(value, list | tuple):
             return list(map(self._masked, value))
         return value

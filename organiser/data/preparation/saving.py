@@ -2,16 +2,22 @@
 
 import contextlib
 import os
+import re
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+from atoll.node.data.formats.streams import open_bytes
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.private_files import make_private_folder, private_opener
 from atoll.protocol.sync.file_list import OnProgress
 
 from ..selecting.candidates import Prepared
+from ..selecting.secret_files import MASK
+
+CONTEXT = 40
+"""The characters that are shown on each side of a masked place."""
 
 
 def check_folder(folder: Path, data_paths: Sequence[Path]) -> None:
@@ -43,6 +49,16 @@ def save(files: Mapping[Path, Prepared], folder: Path, on_progress: OnProgress) 
             undo.pop_all()
     except OSError as error:
         raise _unwritable(folder, error) from None
+
+
+def masked_places(file: Prepared | None) -> Iterator[str]:
+    """Yield each mask in a file with the text around it. Raises :class:`DataError`."""
+    if file is None or not file.secrets:
+        return
+    with open_bytes(file.source) as content:
+        for line in (line.decode().strip() for line in content if MASK.encode() in line):
+            for mask in re.finditer(re.escape(MASK), line):
+                yield line[max(mask.start() - CONTEXT, 0) : mask.end() + CONTEXT]
 
 
 def _unwritable(folder: Path, error: OSError) -> UsageError:

@@ -1,8 +1,16 @@
-"""Recognises keys, tokens and files of passwords. A run shares its rows, and a model can repeat what it has seen."""
+"""Recognises keys, tokens and files of passwords. A run shares its rows, and a model can repeat what it has seen.
 
+Kingfisher knows the keys of several hundred services. The rules here add private keys, atoll's own secrets, passwords
+in URLs, and any random value with a name such as ``token``. Only Kingfisher's ``Scanner`` is used, which is offline.
+Never validate a finding, because that sends the key to its service.
+"""
+
+import functools
 import re
-import struct
+import threading
+from collections.abc import Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
 
 from atoll.node.data.formats.documents import format_of
 from atoll.node.data.formats.rows import TITLE_ROWS
@@ -10,74 +18,236 @@ from atoll.node.data.formats.streams import HEAD, Source, head_as_text, head_of,
 
 from .decoding import is_binary
 
+if TYPE_CHECKING:
+    from kingfisher_sdk import Scanner
+
 MASK = "[secret]"
 LONGEST_SECRET = 1 << 14
 """More characters than a private key has."""
-_BASE64 = "[A-Za-z0-9+/]"
-_PREFIXES = "hf_|gh[pousr]_|github_pat_|glpat-|xox[bp]-|sk-|sk_live_|GOCSPX-|pypi-"
-# In a string of JSON or of source code, the line break before a token ends in the letter n. A URL has %20 or %3D.
-_TOKEN = (
-    rf"(?:(?<![\w-])|(?<=\\[nrt])|(?<=%[0-9A-Fa-f]{{2}}))(?:{_PREFIXES})"
-    r"(?=[\w-]{0,80}[A-Z])(?=[\w-]{0,80}[a-z])(?![\w-]{0,80}(?i:xxxx|example|your))[\w-]{28,}"
-    rf"|(?i:aws_secret_access_key) ?= ?(?!\S{{0,40}}EXAMPLE){_BASE64}{{40,}}"
+_LONGEST_NAME = 200
+_KEY, _TOKEN, _PASSWORD = "a private key", "an access token", "a password"
+
+# The rules see a text in lower case and without escapes. Each starts with a literal, which Python finds quickly.
+# Its group is masked, or without one, all of it.
+_GAP = r"""[\s>#"',]{0,80}+"""
+_PRIVATE_KEYS = (
+    rf"-----? ?begin [a-z0-9 ]{{0,20}}private key(?: block)? ?-----?(?:{_GAP}[a-z-]+: .{{0,100}}+){{0,4}}"
+    rf"{_GAP}[a-z0-9+/]{{60,}}+=*+(?:{_GAP}[a-z0-9+/]{{16,}}+=*+)*+"
+    rf"(?:(?:{_GAP}[a-z0-9+/=]++){{0,2}}{_GAP}-----? ?end [a-z0-9 ]{{0,40}}-----?)?",
+    r"private-lines: \d+(?:\s+[a-z0-9+/]{40,}+=*+)++(?:\s+[a-z0-9+/=]++(?=\s+private-mac))?",
 )
-_MORE_LINES = rf"(?:(?:[\s>#\"',]|\\[nr]){{1,20}}+{_BASE64}{{16,}}+=*+)*+"
-_KEY_END = r"(?:(?s:.){0,200}?-{4,5} ?END [A-Z0-9 ]{0,40}-{4,5})?"
-_KEY = (
-    # A text that only mentions the first line of a key has no key after it.
-    r"-{4,5} ?BEGIN [A-Z0-9 ]{0,20}PRIVATE KEY(?: BLOCK)? ?-{4,5}"
-    rf"(?s:.){{0,200}}?{_BASE64}{{60,}}+=*+{_MORE_LINES}{_KEY_END}"
-    rf"|Private-Lines: \d+\s+{_BASE64}{{40,}}+=*+{_MORE_LINES}(?:\s+{_BASE64}++=*+(?=\s+Private-MAC))?"
-    rf"|AGE-SECRET-KEY-1[0-9A-Z]{{58}}|client-key-data: {_BASE64}{{60,}}=*|PrivateKey ?= ?{_BASE64}{{43}}="
+_OWN_SECRETS = (
+    r"\+(?<=[0-9a-f]{8}\+)(t1(?:[\w\s>-]{100,2000}+(?=@)|[\w-]{16,}))",  # A mail program may wrap an invitation.
+    r"key(?:(?<=#key)|(?<=%23key)|(?<=%2523key)) ?(?:=|%(?:25)?3d)([a-z2-7]{26})",
+    r"ntfys?://([\w.:@-]++(?:/[\w-]+)?)",  # Whoever knows the topic can read it.
 )
-# Without ASCII, a Chinese word directly before a token would make it the end of a longer word.
-_CONTENTS = {"a private key": re.compile(_KEY, re.ASCII), "an access token": re.compile(_TOKEN, re.ASCII)}
-_SECRET = re.compile(f"{_KEY}|{_TOKEN}", re.ASCII)
-_SIGN = (
-    rf"(?:{_PREFIXES})[A-Za-z0-9_-]{{28}}|_(?i:secret_access_key)"
-    "|PRIVATE KEY|Private-Lines|AGE-SECRET-|client-key-data|PrivateKey ?="
+_ASSIGNED = (
+    r"""(?:[_-]?(?:base|data|value|\d))?+["'`*\] ]{0,4}(?:: ?str ?)?"""
+    r"""(?:=>|:=|[:=]|(?<=\w)>|(?<= )is:? )[ \t"'`*]{0,20}+"""
 )
-"""Matches a part of every secret, also in JSON. It needs no backtracking, so RE2 can search for it."""
+_VALUE = r"([\w+/][\w+/.~:-]{14,}[\w+/-]=*+)(?![\w(+/-])"
+_RANDOM_VALUES = (
+    *(rf"{name}{_ASSIGNED}{_VALUE}" for name in ("key", "secret", "token", "auth")),
+    *(f"{name} {_VALUE}" for name in ("bearer", "token", ": basic", "api[ -]key")),
+    r"sk(?<![a-z0-9-]sk)[_-][\w-]{28,}",
+    r"/webhooks?/(?:\d+/)?([\w-]{20,})",
+    r"://(?:(?<=tgram://)|(?<=discord://)|(?<=slack://))([\w:/@-]{20,})",
+)
+_PASSWORD_VALUE = r"""((?<=["'])[^\s"']{8,200}+(?= ?["'])|[^\s"'`,;()<>\[\]{}]{8,200}+(?![(\[{]))"""
+_PASSWORDS = (rf"pass(?:word|wd|phrase|(?<=_pass)){_ASSIGNED}{_PASSWORD_VALUE}", rf"pwd{_ASSIGNED}{_PASSWORD_VALUE}")
+_IN_URL = r"""://(?!:pserver:)[^\s/:"'<>,]{0,100}+:([^\s/"'<>]{3,200})@(?=[\w\[])"""
+_PUBLIC = re.compile(rb"(pub|public|publishable|gpg|gnupg|pgp)[ _-]?key$")
+_PLACEHOLDER = re.compile(rb"(?i)^[$%<\[{/~]|[{}]|\.\.\.|(.)\1{5}|example|123456|abcdef")
+_SIGN = r"[\w+/.~:-]{16}|://[^\s/]*@|ntfys?://|(?i:private.(key|lines)|pass(w|ph)|_pass|pwd)"
+"""Matches a part of every secret. It needs no backtracking, so RE2 can search for it."""
 _SEARCHED_BY_ARROW = 1 << 18
 """From so many bytes, it pays to load pyarrow, whose RE2 is many times faster than Python's patterns."""
+
+_TOO_GREEDY = re.compile(r"private-key$|gcp-service-account|credential-uri|connection-string")
+"""Kingfisher's rules that take more than the secret, such as all prose between two mentions of a key's first line."""
+_WORD_ENDS = bytes(32 if byte > 127 or byte in b"\0,)]}<*!&" else byte for byte in range(256))
+"""Kingfisher expects a space or a quotation mark after a key, but prose has punctuation there."""
+_COMMON_PAIRS = frozenset(
+    b"ab ac ad ag ai al am an ap ar as at au ba be bi bl bo bu ca ce ch ci ck cl co cr ct cu da de di do ds du ea ec "
+    b"ed ee ef eg el em en ep er es et ev ex ey fa fe ff fi fl fo ga ge gh gi gr ha he hi ho ia ib ic id ie if ig il "
+    b"im in io ip ir is it iv iz ke ki ks la le li ll lo ls lt lu ly ma me mi mo mp mu na nc nd ne nf ng ni no ns nt "
+    b"nu nv oc od og ol om on oo op or os ot ou ov ow pa pe pi pl po pp pr ps pt pu py qu ra rc rd re ri rm rn ro rr "
+    b"rs rt ru ry sa sc se sh si so sp ss st su ta te th ti tl to tr ts tt tu ty ua ub uc ui ul um un up ur us ut va "
+    b"ve vi wa we wi ze".split()
+)
+"""These make up nine in ten pairs of letters in the words of technical English, and a quarter of random pairs."""
+_LONG_WORD = re.compile(rb"(?<![\w+/-])[\w+/-]{16,}")
+_RANDOM_PART = re.compile(rb"[0-9a-fA-F]{8}-[0-9a-fA-F-]{27}|[A-Za-z0-9+/]{12,}|(?:[\w-]{0,5}?[a-z][A-Z0-9]){4}[\w-]*")
+"""A UUID, a run of letters and digits, or a stretch in which they change too often for words."""
+_FILLER = re.compile(rb"(?i)(.)\1{7}|example|abcdefg|12345678")
+_WORD = re.compile(rb"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|\d+")
+MIN_COMMON_PAIRS = 0.33
+"""The common pairs for each character of an identifier. ``LlamaForCausalLM`` has 0.6, and random base64 about 0.1."""
+
 _NAME = re.compile(
     r"id_(rsa|dsa|ecdsa|ed25519)|.*\.(env|p12|pfx|jks|kdbx|keychain)|_?netrc|htpasswd|kaggle\.json"
-    r"|(credentials|secrets?)(\.(json|ya?ml|toml|ini))?|client_secret.*\.json"
+    r"|(credentials|secrets?)(\.(json|ya?ml|toml|ini))?|client_secret.*\.json|(owner|identity|page)\.key|link\.ticket"
     r"|(my[ _-])?(passwords|.*(recovery|backup)[ _-]codes)(\.(txt|md|csv|json|xlsx|docx|pdf))*"
 )
+_RECEIVERS = re.compile(r"(.*webhooks?|notify)(\.txt)?")
+"""The names of a file for ``--notify``. Any URL in it is a secret, whatever it looks like."""
 _LATER_KINDS = re.compile(r"\.(rtf|odt|odp|pptx|m?html?|mht|eml)$")
 """Once such a file is converted, its name is judged as if it ended in .txt."""
 _LOGIN_COLUMNS = {"username", "login_username", "user name", "login", "login name", "url", "website"}
+_loading = threading.Lock()
+
+
+class _Secret(NamedTuple):
+    """The bytes of a secret in UTF-8."""
+
+    start: int
+    end: int
+    kind: str
+
+
+def _is_made_of_words(value: bytes) -> bool:
+    words = [word.lower() for word in _WORD.findall(value)]
+    common = sum(word[at : at + 2] in _COMMON_PAIRS for word in words for at in range(len(word)))
+    return common >= MIN_COMMON_PAIRS * sum(1 if word.isdigit() else len(word) for word in words)
+
+
+def _is_random(value: bytes) -> bool:
+    """Return whether a value, or a long part of it, is made neither of words nor of a placeholder such as XXXXXXXX."""
+    parts = [part for part in _RANDOM_PART.findall(value) if not part.isdigit() and not _FILLER.search(part)]
+    # The letters of hex digits often pair as in words.
+    if any(re.search(rb"[0-9a-f]{32}", part) for part in parts):
+        return True
+    is_long = any(len(part) >= 20 and not _is_made_of_words(part) for part in parts)
+    return is_long or (bool(parts) and not _is_made_of_words(value))
+
+
+def _is_password(value: bytes) -> bool:
+    """Return whether a value is random, or has letters, digits and signs, as the passwords that people choose have."""
+    if _PLACEHOLDER.search(value) or not re.search(rb"[A-Za-z]", value):
+        return False
+    has_digit = re.search(rb"\d", value) is not None
+    has_sign = re.search(rb"[!@#$%^&*?]", value) is not None
+    return _is_random(value) or (has_digit and (has_sign or (value.isalnum() and not _is_made_of_words(value))))
+
+
+def _is_password_of_url(value: bytes) -> bool:
+    """Nothing but a password stands there, so only a placeholder such as ``PASSWORD`` or ``$PASS`` is none."""
+    if re.fullmatch(rb"[A-Za-z_.-]+", value):
+        return len(value) >= 8 and not _is_made_of_words(value)
+    return _PLACEHOLDER.search(value) is None and re.search(rb"\w", value) is not None
+
+
+_RULES = [
+    (re.compile(pattern.encode()), kind, is_secret)
+    for patterns, kind, is_secret in (
+        (_PRIVATE_KEYS, _KEY, bool),
+        (_OWN_SECRETS, _TOKEN, bool),
+        (_RANDOM_VALUES, _TOKEN, _is_random),
+        (_PASSWORDS, _PASSWORD, _is_password),
+        ([_IN_URL], _PASSWORD, _is_password_of_url),
+    )
+    for pattern in patterns
+]
+
+
+@functools.cache
+def _scanner() -> Scanner:
+    """Load Kingfisher's rules. It compiles them once, which takes several seconds, and keeps them in its own cache."""
+    from kingfisher_sdk import Scanner
+
+    return Scanner(base64=False)
+
+
+def _scanned(data: bytes) -> Iterator[_Secret]:
+    if len(data) < _SEARCHED_BY_ARROW and not any(map(_is_random, _LONG_WORD.findall(data))):
+        return  # Most notes need no scanner.
+    data = re.sub(rb"""\.(?=[\s"'])""", b" ", data.translate(_WORD_ENDS) + b"\n")
+    data = re.sub(rb"%[0-9A-Fa-f]{2}", b"  =", data)  # A link may hold a key after %3D.
+    with _loading:
+        scanner = _scanner()
+    for finding in scanner.scan(data):
+        if finding.visible and not _TOO_GREEDY.search(finding.rule_id) and _is_random(finding.secret.encode()):
+            yield _Secret(finding.location["start_offset"], finding.location["end_offset"], _TOKEN)
+
+
+def _suspect_lines(data: bytes) -> bytes:
+    """Return the lines that have :data:`_SIGN`, each with the line before it. Other threads run meanwhile."""
+    import numpy as np
+    import pyarrow
+    import pyarrow.compute
+
+    data = data.replace(rb"\n", b" \n")
+    offsets = np.concatenate(([0], np.flatnonzero(np.frombuffer(data, np.uint8) == ord("\n")) + 1, [len(data)]))
+    # Unlike pyarrow.array, this neither copies the bytes nor loads pandas.
+    buffers = [None, pyarrow.py_buffer(offsets), pyarrow.py_buffer(data)]
+    lines = pyarrow.Array.from_buffers(pyarrow.large_binary(), len(offsets) - 1, buffers)
+    found = pyarrow.compute.indices_nonzero(pyarrow.compute.match_substring_regex(lines, _SIGN)).to_pylist()
+    numbers = sorted({*found, *(number - 1 for number in found if number)})
+    return b"".join(data[offsets[number] : offsets[number + 1]] for number in numbers)
+
+
+def _found(data: bytes) -> Iterator[_Secret]:
+    """Yield the secrets of a text in UTF-8. They may overlap."""
+    # JSON and source code escape line breaks and quotation marks. Each byte keeps its position.
+    data = data.replace(rb"\n", b" \n").replace(rb"\r", b"  ").replace(rb"\t", b"  ").replace(b"\\", b" ")
+    lower = data.lower()
+    for pattern, kind, is_secret in _RULES:
+        for match in pattern.finditer(lower):
+            start, end = match.span(match.lastindex or 0)
+            is_public = _PUBLIC.search(lower, max(match.start() - 12, 0), match.start() + len("key"))
+            if not is_public and is_secret(data[start:end]):
+                yield _Secret(start, end, kind)
+    yield from _scanned(data)
+
+
+def _secrets(data: bytes) -> list[_Secret]:
+    """Return the secrets of a text in UTF-8 in their order, with those that overlap joined."""
+    secrets: list[_Secret] = []
+    for secret in sorted(_found(data)):
+        if secrets and secret.start < secrets[-1].end:
+            secrets[-1] = secrets[-1]._replace(end=max(secret.end, secrets[-1].end))
+        else:
+            secrets.append(secret)
+    return secrets
+
+
+def _encoded(text: str) -> bytes:
+    return text.encode(errors="replace")
 
 
 def secret_in(text: str) -> str | None:
     """Return the kind of secret that a text holds, such as "a private key", or None."""
-    return next((kind for kind, pattern in _CONTENTS.items() if pattern.search(text)), None)
-
-
-def masked(text: str) -> tuple[str, int]:
-    """Return a text with :data:`MASK` in place of each key and access token, and their number."""
-    return _SECRET.subn(MASK, text) if may_have_secret(text) else (text, 0)
+    return next((secret.kind for secret in _found(_encoded(text))), None)
 
 
 def may_have_secret(content: str | bytes) -> bool:
-    """Return False for nearly all text without a secret. For a large one, other threads run meanwhile."""
-    data = content.encode(errors="replace") if isinstance(content, str) else content
-    if len(data) < _SEARCHED_BY_ARROW:
-        return re.search(_SIGN.encode(), data) is not None
-    import pyarrow
-    import pyarrow.compute
+    """Return whether a text, or any string in some JSON, holds a secret."""
+    data = _encoded(content) if isinstance(content, str) else content
+    return any(_found(data if len(data) < _SEARCHED_BY_ARROW else _suspect_lines(data)))
 
-    # Unlike pyarrow.array, this neither copies the bytes nor loads pandas.
-    offsets = pyarrow.py_buffer(struct.pack("<qq", 0, len(data)))
-    array = pyarrow.Array.from_buffers(pyarrow.large_binary(), 1, [None, offsets, pyarrow.py_buffer(data)])
-    return bool(pyarrow.compute.match_substring_regex(array, _SIGN)[0].as_py())
+
+def masked(text: str, name: str = "") -> tuple[str, int]:
+    """Return a text with :data:`MASK` in place of each secret, and their number. ``name`` is its key in JSON."""
+    before = _encoded(f'"{name}": "') if name else b""
+    data = before + _encoded(text) + b'"'
+    kept = []
+    position = len(before)
+    for secret in _secrets(data):
+        if secret.end > position:
+            kept.append(data[position : secret.start])
+            position = secret.end
+    if not kept:
+        return text, 0
+    return MASK.encode().join([*kept, data[position:-1]]).decode(errors="ignore"), len(kept)
 
 
 def end_of_secrets(text: str, position: int) -> int:
-    """Return ``position``, or the end of the secret within which it lies."""
-    matches = _SECRET.finditer(text, max(position - LONGEST_SECRET, 0))
-    return next((match.end() for match in matches if match.start() < position < match.end()), position)
+    """Return ``position``, or the end of the secret that a cut there would divide or separate from its name."""
+    start = max(position - LONGEST_SECRET, 0)
+    data = _encoded(text[start : position + LONGEST_SECRET])
+    cut = len(_encoded(text[start:position]))
+    end = next((secret.end for secret in _secrets(data) if secret.start - _LONGEST_NAME < cut < secret.end), cut)
+    return start + len(data[:end].decode(errors="ignore"))
 
 
 def _header(table: str) -> set[str]:
@@ -90,7 +260,7 @@ def _header(table: str) -> set[str]:
 
 
 def why_secret(name: str, path: Path, original: Path | None = None) -> str | None:
-    """Return what makes a file a secret, or None. A corpus that quotes a key somewhere is none.
+    """Return what makes a file a secret, or None. A text that quotes a token is none, and gets a mask.
 
     ``original`` is the file from which it was converted. The name of a sheet does not end in that of its workbook.
     """
@@ -103,6 +273,8 @@ def why_secret(name: str, path: Path, original: Path | None = None) -> str | Non
     if is_binary(name, head):
         return None
     text = head_as_text(head)
+    if _RECEIVERS.fullmatch(plain_name(name)) and re.match(r"(\s*#.*\n)*\s*[\w+.-]+://", text):
+        return "holds the URLs of notifications"
     if format_of(name) == "csv":
         columns = _header(text)
         if columns & {"password", "login_password"} and columns & _LOGIN_COLUMNS:
@@ -110,5 +282,12 @@ def why_secret(name: str, path: Path, original: Path | None = None) -> str | Non
         if "secret access key" in columns:
             return "holds an access token"
     is_document = format_of(name) == "text" or (plain_name(name).endswith(".json") and text.lstrip().startswith("{"))
-    secret = secret_in(text) if is_document and len(head) < HEAD else None
-    return f"holds {secret}" if secret else None
+    if not is_document or len(head) >= HEAD:
+        return None
+    data = _encoded(text)
+    secrets = _secrets(data)
+    if any(secret.kind == _KEY for secret in secrets):
+        return f"holds {_KEY}"
+    # A file that is mainly keys may have others that no rule knows.
+    is_mainly_secret = 4 * sum(secret.end - secret.start for secret in secrets) > len(data)
+    return f"holds {secrets[0].kind}" if is_mainly_secret else None

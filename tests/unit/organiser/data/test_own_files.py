@@ -13,6 +13,7 @@ from atoll.node.models.data_config import DataConfig
 from atoll.organiser.data.pinning import data_table, pin, publish, survey_of
 from atoll.organiser.drafts.summaries import survey_notes
 from atoll.protocol.base.errors import DataError
+from tests.support.keys import TOKEN
 
 from ...node.data.chats import config
 from ...node.data.inputs import ROWS, TEXT, jsonl, parquet, put, table
@@ -88,7 +89,7 @@ SECRETS = {
     "Journal/Setup.md": f"The key of the server:\n\n{PEM}",
     "windows.txt": PEM.replace("\n", "\r\n").encode("utf-16"),
     "account.json": json.dumps({"type": "service_account", "private_key": PEM}),
-    "token.txt": "hf_" + "aB" * 17,
+    "token.txt": TOKEN,
     "prod.env": "PASSWORD=tide",
     "Browser.csv": "name,url,username,password,note\nBank,example.org,ann,tide,The one for the savings account\n",
 }
@@ -159,7 +160,6 @@ def test_naming_a_file_is_advised_only_if_that_works(tmp_path):
         survey(folder)
 
 
-TOKEN = "hf_" + "aB" * 17
 WITH_NOTE = [*(row | {"note": ""} for row in ROWS), {"id": 50, "url": "", "text": "Ask Ann.", "note": f"Use\n{TOKEN}"}]
 NESTED = [row | {"note": [{"keys": [row["note"]]}]} for row in WITH_NOTE]
 WITHIN = {

@@ -23,13 +23,13 @@ from atoll.organiser.data.preparation.saving import check_folder
 from atoll.organiser.drafts.data_checks import survey_warnings
 from atoll.organiser.drafts.summaries import totals
 from atoll.protocol.base.errors import DataError, DiskFull, UsageError
+from tests.support.keys import TOKEN
 
 from ...node.data.chats import config
 from ...node.data.inputs import DOCS, ROWS, TEXT, jsonl, parquet, put, table
 from .originals import FAQ, survey, workbook
 
 HEADINGS, *ANSWERS = FAQ
-TOKEN = "hf_" + "aB" * 17
 ASK = {"role": "user", "content": "When?"}
 TELL = {"role": "assistant", "content": "At six."}
 CALL = {

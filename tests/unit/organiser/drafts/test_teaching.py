@@ -13,10 +13,11 @@ from atoll.organiser.drafts.manifest_draft import read_draft
 from atoll.organiser.exports.model_export import export_model
 from atoll.organiser.steering.changes import revise
 from atoll.protocol.archive.results import VALIDATION
+from tests.support import keys
 from tests.support.tiny_chat import write_chat_model, write_conversations
 
 PROMPT = 'You are the "sailor".\n\n# Rules\nWatch the tide.'
-TOKEN = "Log in with ghp_" + "a1B2c3" * 6
+TOKEN = f"Log in with {keys.TOKEN}"
 CHAT = "--model chat --lora 2"
 
 
