@@ -6,6 +6,7 @@ Never validate a finding, because that sends the key to its service.
 """
 
 import functools
+import itertools
 import re
 import threading
 from collections.abc import Iterator
@@ -39,7 +40,7 @@ _PRIVATE_KEYS = (
 _OWN_SECRETS = (
     r"\+(?<=[0-9a-f]{8}\+)(t1(?:[\w\s>-]{100,2000}+(?=@)|[\w-]{16,}))",  # A mail program may wrap an invitation.
     r"key(?:(?<=#key)|(?<=%23key)|(?<=%2523key)) ?(?:=|%(?:25)?3d)([a-z2-7]{26})",
-    r"ntfys?://([\w.:@-]++(?:/[\w-]+)?)",  # Whoever knows the topic can read it.
+    r"ntfys?://(?![\w./:-]*topic\b)(\w[\w.:@-]*+(?:/[\w-]+)?)",  # Whoever knows the topic can read it.
 )
 _ASSIGNED = (
     r"""(?:[_-]?(?:base|data|value|\d))?+["'`*\] ]{0,4}(?:: ?str ?)?"""
@@ -57,7 +58,7 @@ _PASSWORD_VALUE = r"""((?<=["'])[^\s"']{8,200}+(?= ?["'])|[^\s"'`,;()<>\[\]{}]{8
 _PASSWORDS = (rf"pass(?:word|wd|phrase|(?<=_pass)){_ASSIGNED}{_PASSWORD_VALUE}", rf"pwd{_ASSIGNED}{_PASSWORD_VALUE}")
 _IN_URL = r"""://(?!:pserver:)[^\s/:"'<>,]{0,100}+:([^\s/"'<>]{3,200})@(?=[\w\[])"""
 _PUBLIC = re.compile(rb"(pub|public|publishable|gpg|gnupg|pgp)[ _-]?key$")
-_PLACEHOLDER = re.compile(rb"(?i)^[$%<\[{/~]|[{}]|\.\.\.|(.)\1{5}|example|123456|abcdef")
+_PLACEHOLDER = re.compile(rb"(?i)^[$%<\[{/~]|[{}]|/[a-z#]+\d?/|\.\.\.|(.)\1{5}|example|123456|abcdef")
 _SIGN = r"[\w+/.~:-]{16}|://[^\s/]*@|ntfys?://|(?i:private.(key|lines)|pass(w|ph)|_pass|pwd)"
 """Matches a part of every secret. It needs no backtracking, so RE2 can search for it."""
 _SEARCHED_BY_ARROW = 1 << 18
@@ -67,6 +68,8 @@ _TOO_GREEDY = re.compile(r"private-key$|gcp-service-account|credential-uri|conne
 """Kingfisher's rules that take more than the secret, such as all prose between two mentions of a key's first line."""
 _WORD_ENDS = bytes(32 if byte > 127 or byte in b"\0,)]}<*!&" else byte for byte in range(256))
 """Kingfisher expects a space or a quotation mark after a key, but prose has punctuation there."""
+_IN_WORDS = re.sub(rb"[\w+/-]", b"x", bytes(range(256)))
+_MAX_JUDGED_WORDS = 30
 _COMMON_PAIRS = frozenset(
     b"ab ac ad ag ai al am an ap ar as at au ba be bi bl bo bu ca ce ch ci ck cl co cr ct cu da de di do ds du ea ec "
     b"ed ee ef eg el em en ep er es et ev ex ey fa fe ff fi fl fo ga ge gh gi gr ha he hi ho ia ib ic id ie if ig il "
@@ -76,7 +79,6 @@ _COMMON_PAIRS = frozenset(
     b"ve vi wa we wi ze".split()
 )
 """These make up nine in ten pairs of letters in the words of technical English, and a quarter of random pairs."""
-_LONG_WORD = re.compile(rb"(?<![\w+/-])[\w+/-]{16,}")
 _RANDOM_PART = re.compile(rb"[0-9a-fA-F]{8}-[0-9a-fA-F-]{27}|[A-Za-z0-9+/]{12,}|(?:[\w-]{0,5}?[a-z][A-Z0-9]){4}[\w-]*")
 """A UUID, a run of letters and digits, or a stretch in which they change too often for words."""
 _FILLER = re.compile(rb"(?i)(.)\1{7}|example|abcdefg|12345678")
@@ -159,8 +161,11 @@ def _scanner() -> Scanner:
 
 
 def _scanned(data: bytes) -> Iterator[_Secret]:
-    if len(data) < _SEARCHED_BY_ARROW and not any(map(_is_random, _LONG_WORD.findall(data))):
-        return  # Most notes need no scanner.
+    # Most prose needs no scanner. Where a text has many long words, scanning it is faster than judging them.
+    runs = itertools.islice(re.finditer(b"x" * 16 + b"+", data.translate(_IN_WORDS)), _MAX_JUDGED_WORDS)
+    words = [data[run.start() : run.end()] for run in runs]
+    if len(words) < _MAX_JUDGED_WORDS and not any(map(_is_random, words)):
+        return
     data = re.sub(rb"""\.(?=[\s"'])""", b" ", data.translate(_WORD_ENDS) + b"\n")
     data = re.sub(rb"%[0-9A-Fa-f]{2}", b"  =", data)  # A link may hold a key after %3D.
     with _loading:

@@ -59,6 +59,7 @@ HARMLESS = [
     "secret_key = x509v3_ecdsa256r1_keygen(curve)",
     'api_key="YOUR_API_KEY_GOES_HERE"',
     "password = new_password2",
+    "Write ntfys://ntfy.sh/TOPIC or ntfy://...",
     "password = os.environ['DB_PASSWORD1']",
     "postgres://user:password@localhost/db, postgres://app:${PASS}@db and http://localhost:8080/a@b",
     f"public_key: {generated('<base64 44>', random.Random(0))}",
