@@ -41,7 +41,7 @@ FURTHER_KINDS = {
     "Weights & Biases": "<hex 40>",
     "xAI": "xai-<any 80>",
 }
-"""For the measurement of misses. No rule is tuned on these."""
+"""For the measurement of misses. atoll has no rule of its own for any of these."""
 
 
 def generated(form: str, rng: random.Random) -> str:
