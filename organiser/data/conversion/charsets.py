@@ -11,7 +11,7 @@ from email.message import Message
 from atoll.node.data.formats.streams import HEAD, stated_encoding
 from atoll.protocol.base.printable import printable
 
-from ..selecting.decoding import SUPERSETS, find_encoding, is_binary
+from ..selecting.decoding import ISO_2022, SUPERSETS, UnknownEncoding, find_encoding, is_binary
 from .notation import UNKNOWN
 from .output import Unreadable
 
@@ -75,9 +75,10 @@ class Decoder:
             raise Unreadable("it holds binary data instead of text; save it again")
         codec = stated_encoding(content[:HEAD]) or _browsers_codec(stated)
         if codec is None:
-            codec = find_encoding(io.BytesIO(content))
-            if codec is None:
-                raise Unreadable("it states no encoding, and none fits its bytes; save it as UTF-8")
+            try:
+                codec = find_encoding(io.BytesIO(content))
+            except UnknownEncoding as error:
+                raise Unreadable(f"it states no encoding, is not UTF-8, and {error}; save it as UTF-8") from None
             if codec != "utf-8":
                 self._guessed.add(codec)
         text = _as_in_browsers(content, codec).replace("\0", "")
@@ -108,7 +109,7 @@ class Decoder:
 def _is_garbled(text: str) -> bool:
     invalid = text.count(_REPLACEMENT)
     valid = len(text) - len(text.encode("ascii", "ignore")) - invalid
-    return 10 * invalid > valid
+    return 10 * invalid > valid or f"{ISO_2022.decode()}B" in text
 
 
 def _browsers_codec(stated: str | None) -> str | None:
@@ -125,6 +126,7 @@ def _browsers_codec(stated: str | None) -> str | None:
 
 def _as_in_browsers(content: bytes, codec: str) -> str:
     if codec.startswith("iso2022_jp"):
+        content = re.sub(rb"\x0e([!-_]+)\x0f?", b"\x1b(I\\1\x1b(B", content)  # Windows shifts to half-width katakana.
         return "".join(map(_from_jis, _JIS_ESCAPE.split(content))).translate(_AS_IN_WINDOWS)
     text = content.decode(codec, _VENDORS if codec in ("euc_jp", "cp950", "gb18030") else "replace")
     return text.translate(_AS_IN_WINDOWS) if codec == "euc_jp" else text

@@ -27,13 +27,18 @@ SUPERSETS = {
 }  # fmt: skip
 """What Windows and browsers use in place of an encoding, by Python's names."""
 _TEXT_SUFFIXES = (".txt", ".text", ".md", ".log", ".csv", ".tsv", ".tab", ".json", ".jsonl", ".ndjson", ".jsonlines")
+ISO_2022 = b"\x1b$"
+"""Begins Japanese, Korean or Chinese text in the encodings of ISO 2022, whose bytes are all ASCII."""
 _BLOCK = 1 << 20
 _MAX_BYTES = 200_000
 """The most bytes that chardet examines."""
 _LONG_ASCII = re.compile(rb"([\x00-\x7f]{24})[\x00-\x7f]+([\x00-\x7f]{24})")
-_LETTER = "[a-zà-öø-ÿ]"
-_SIGN_IN_A_WORD = re.compile(f"(?i)(?<={_LETTER})(?<!m)[¹³¼¾¿£¥¶±≥π](?={_LETTER})")
-"""Matches what Western encodings make of ł, ą, ż or ľ between two letters. After an m it may be a unit, as in m³h."""
+MIN_LEAD = 0.015
+"""By how much chardet's confidence must exceed that in another text. It gives "Ł2.50" 0.024, and "£2.50" 0.020."""
+
+
+class UnknownEncoding(ValueError):
+    """The encoding of a text cannot be told. The message continues "is not UTF-8, and"."""
 
 
 def is_binary(name: str, head: bytes) -> bool:
@@ -53,44 +58,46 @@ def as_original(source: Source) -> Source:
     """Return a whole text, JSON or CSV file with its :attr:`Source.encoding`. This may read all of it.
 
     Raises:
-        DataError: The file cannot be read, or no encoding fits it.
+        DataError: The file cannot be read, or its encoding cannot be told.
     """
-    encoding = stated_encoding(head_of(source))
-    if encoding is None:
+    try:
         with open_bytes(source) as file:
-            encoding = find_encoding(file)
-    if encoding is None:
+            return source._replace(encoding=stated_encoding(head_of(source)) or find_encoding(file))
+    except UnknownEncoding as error:
         raise DataError(
-            f"{printable(source.name)} is not UTF-8, and no other encoding fits its bytes; save it as UTF-8, or "
+            f'{printable(source.name)} is not UTF-8, and {error}; save it as UTF-8 (in Excel, as "CSV UTF-8"), or '
             "remove it if it is not text"
-        )
-    return source._replace(encoding=encoding)
+        ) from None
 
 
-def find_encoding(file: IO[bytes]) -> str | None:
-    """Return Python's name for the encoding of text that states none, or None if chardet has no answer."""
+def find_encoding(file: IO[bytes]) -> str:
+    """Return Python's name for the encoding of text that states none. Raises :class:`UnknownEncoding`."""
     # chardet judges by the start of what it gets, where ASCII must not crowd out the first "ł" of a long table.
     content = b""
     while len(content) < _MAX_BYTES and (block := file.read(_BLOCK)):
         if not block.isascii():
             content += _LONG_ASCII.sub(rb"\1\2", block.replace(b"\0", b""))
+        elif ISO_2022 in block:
+            content += block[block.index(ISO_2022) :]
     valid, invalid = count_outside_ascii(codecs.utf_8_decode(content, "surrogateescape", len(content) < _MAX_BYTES)[0])
-    if invalid <= valid:  # chardet takes UTF-8 with one damaged byte for Windows-1252, which garbles all the rest.
+    # chardet takes UTF-8 with one damaged byte for Windows-1252, which garbles all the rest.
+    is_utf8 = valid > 0 and invalid <= valid
+    if not content or is_utf8:
         return "utf-8"
 
     import chardet
 
     era = chardet.EncodingEra  # With the code pages of DOS among the candidates, "€" is often taken for Hebrew.
     eras = era.MODERN_WEB | era.LEGACY_ISO | era.LEGACY_MAC
-    guesses = chardet.detect_all(content, ignore_threshold=True, encoding_era=eras)
-    names = [codecs.lookup(label).name for guess in guesses if (label := guess["encoding"])]
-    ranked = [SUPERSETS.get(name, name) for name in names]
-    # chardet judges by the language of the whole text, so one Polish word in English would become "Op³ata".
-    plausible = (name for name in ranked if not _has_signs_for_letters(content.decode(name, "replace")))
-    return next(plausible, ranked[0] if ranked else None)
-
-
-def _has_signs_for_letters(text: str) -> bool:
-    """Return whether a quarter of the characters outside ASCII are signs within words, where they mean nothing."""
-    valid, _ = count_outside_ascii(text)
-    return 4 * len(_SIGN_IN_A_WORD.findall(text)) >= max(valid, 1)
+    readings: dict[str, tuple[str, float]] = {}  # The likeliest encoding that gives each text, and its confidence.
+    for guess in chardet.detect_all(content, ignore_threshold=True, encoding_era=eras):
+        if guess["encoding"]:
+            name = codecs.lookup(guess["encoding"]).name
+            name = SUPERSETS.get(name, name)
+            readings.setdefault(content[:_MAX_BYTES].decode(name, "replace"), (name, guess["confidence"]))
+    if not readings:
+        raise UnknownEncoding("no other encoding fits its bytes")
+    (best, confidence), *others = readings.values()
+    if others and confidence - others[0][1] < MIN_LEAD:
+        raise UnknownEncoding(f"it could be {best} or {others[0][0]}, which give different letters")
+    return best

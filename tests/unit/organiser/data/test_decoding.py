@@ -48,7 +48,7 @@ def table(texts):
     [
         ("The fare for the ferry is £5", "cp1252"),
         ("It’s the ferry from Malmö — “late” again", "cp1252"),
-        ("Price: 20 €", "cp1252"),
+        ("満潮は六時です。船は七時に出ます。", "iso2022_jp"),
         (POLISH, "cp1250"),
         ("Паром отходит в шесть часов утра", "cp1251"),
         ("満潮は六時です。船は七時に出ます。", "cp932"),
@@ -66,12 +66,30 @@ def test_the_encoding_is_found_however_late_it_shows(read, text, codec):
 
 
 @pytest.mark.parametrize(
-    ("word", "codec"),
-    [("Opłata", "cp1250"), ("Wałęsa", "cp1250"), ("5 m³", "cp1252"), ("9 m³h", "cp1252"), ("Acme®Pro", "cp1252")],
+    ("text", "codec"),
+    [("tea,£2.50", "cp1252"), ("Wałęsa", "cp1250"), ("5 m³", "cp1252"), ("20 €", "cp1252"), ("Acme®Pro", "cp1252")],
 )
-def test_one_foreign_word_or_sign_in_english_keeps_its_letters(read, word, codec):
-    texts = [PLAIN] * 50 + [f"The word is {word} on the sign"]
-    assert read("a.csv", table(texts).encode(codec))[0] == texts
+@pytest.mark.parametrize("others", [0, 50])
+def test_one_foreign_word_or_sign_keeps_its_letters_or_is_refused(read, text, codec, others):
+    content = "item,price\n" + f"{PLAIN}\n" * others + f"{text}\n"
+    try:
+        found = read("a.txt", content.encode(codec))[0]
+    except DataError as error:
+        found = [content] if "which give different letters; save it as UTF-8" in str(error) else error
+    assert found == [content]
+
+
+def test_a_toss_up_between_encodings_is_refused(read):
+    with pytest.raises(DataError, match=r'a\.csv is not UTF-8, and it could be cp1250 or .*"CSV UTF-8"'):
+        read("a.csv", "item,price\r\ntea,£2.50\r\n".encode("cp1252"))
+
+
+def test_japanese_mail_without_a_right_label_is_not_garbled():
+    content = "満潮は六時です。".encode("iso2022_jp")
+    assert Decoder().text(content, None) == "満潮は六時です。"
+    assert Decoder().text(content + b"\x1b(J\x0e12\x0f5", "cp50220") == "満潮は六時です。ｱｲ5"
+    with pytest.raises(Unreadable, match="not in the encoding us-ascii"):
+        Decoder().text(content, "us-ascii")
 
 
 def test_one_sign_within_a_word_does_not_change_the_language_of_a_text(read):
