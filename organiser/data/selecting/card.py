@@ -3,12 +3,18 @@
 import contextlib
 import fnmatch
 import posixpath
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any
 
+from atoll.node.data.formats.streams import plain_name
+from atoll.node.data.text import is_clutter
 from atoll.protocol.base.errors import DataError
+
+from .candidates import Candidate
+from .layout import is_corpus
 
 
 def read_card(path: Path, keys: Sequence[str]) -> Any:
@@ -26,6 +32,31 @@ def read_card(path: Path, keys: Sequence[str]) -> Any:
         return DatasetCard(text, ignore_metadata_errors=True).data
     except Exception as error:  # The YAML parser has its own types.
         raise DataError(f"the card {path} cannot be read ({type(error).__name__}); correct or remove it") from None
+
+
+def is_readme(name: str) -> bool:
+    return plain_name(name).startswith("readme") and is_clutter(name) != is_clutter(name, descriptions=False)
+
+
+def descriptions(files: Sequence[Candidate]) -> set[str]:
+    """Return the READMEs that describe a data set. Among notes, or in a folder without data, a README is a chapter."""
+    readmes = {file.name: file for file in files if is_readme(file.name) and not file.is_named}
+    corpus: Counter[tuple[str, PurePosixPath]] = Counter()  # The bytes of tables and plain text below each folder.
+    notes: Counter[str] = Counter()
+    for file in files if readmes else ():
+        if plain_name(file.name).endswith((".md", ".rst", ".html")):
+            notes[file.root] += file.size if file.name not in readmes or "/" in file.within else 0
+        elif is_corpus(file.name) and not is_clutter(file.name):
+            corpus.update({(file.root, folder): file.size for folder in PurePosixPath(file.within).parents})
+
+    def describes(file: Candidate) -> bool:
+        is_top = "/" not in file.within
+        if file.path is None or (is_top and read_card(file.path, ["configs:", "dataset_info:"])):
+            return True
+        is_among_notes = notes[file.root] > corpus[file.root, PurePosixPath()]
+        return not is_among_notes and (is_top or corpus[file.root, PurePosixPath(file.within).parent] > file.size)
+
+    return {name for name, file in readmes.items() if describes(file)}
 
 
 def _defaults(configs: list[Any]) -> list[Any]:

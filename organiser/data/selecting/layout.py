@@ -81,7 +81,7 @@ def _is_title(mention: _Mention) -> bool:
     return mention.component in _TOPICS or (" " in mention.component and bool(mention.rest))
 
 
-def _is_corpus(name: str) -> bool:
+def is_corpus(name: str) -> bool:
     return format_of(name) != "text" or PurePosixPath(plain_name(name)).suffix in _CORPUS_SUFFIXES
 
 
@@ -97,7 +97,7 @@ def _in_layout(sizes: Mapping[str, int]) -> set[str]:
     training_bytes = 0
     for name, mentions in named.items():
         for mention in mentions:
-            if not _is_corpus(name) or " " in mention.component:
+            if not is_corpus(name) or " " in mention.component:
                 continue
             words = set(re.findall(r"[^\W\d_]+", mention.component))
             if words & {"val", "valid", "validation"} and (name.count("/") <= 1 or has_splits):
@@ -117,7 +117,7 @@ def _deliberate(sizes: Mapping[str, int]) -> dict[str, list[_Mention]]:
         uses[tuple(words_of(components(name)[-1], is_wide=True))].add(None)
         for mention in found:
             uses[mention.rest].add(mention.split)
-    is_all_named = all(found and _is_corpus(name) and " " not in name for name, found in mentions.items())
+    is_all_named = all(found and is_corpus(name) and " " not in name for name, found in mentions.items())
     deliberate = {
         name: [mention for mention in found if is_all_named or not mention.rest or len(uses[mention.rest]) > 1]
         for name, found in mentions.items()

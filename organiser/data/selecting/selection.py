@@ -19,7 +19,7 @@ from atoll.protocol.sync.file_list import OnProgress, portable_name, split_paths
 
 from ..preparation.originals import NO_COLUMN, SECRET, WAY_OUT_OF_AN_EXPORT, convert_originals, source_of_original
 from .candidates import Candidate, Selection
-from .card import Configuration, configurations, read_card
+from .card import Configuration, configurations, descriptions, is_readme, read_card
 from .decoding import is_binary
 from .export_files import NOT_CONVERSATIONS
 from .layout import MORE_SPLITS, SPLITS, Split, components, named_for_splits, words_of
@@ -29,6 +29,10 @@ from .saved import leftovers
 
 _BY_PRIORITY: tuple[Split, ...] = ("test", "validation", "train")
 MAX_FILES = 200_000
+OUTWEIGHS = 10
+"""Files with so many times the bytes of others are the data. The ids of a text take more than a tenth of its bytes."""
+MOST_UNTRAINED = 3
+"""How many times the trained bytes a guess from names may leave out. all.jsonl can be twice its train.jsonl."""
 _UNLISTED = "the card does not list it for training or validation"
 _SCRIPT = "not a data format, and there are data files"
 _HUB_SCRIPT = "not a data format"
@@ -117,20 +121,18 @@ def select(
     result = Selection(list(candidates), found={file.name: file for file in candidates})
     skip = result.skip
     config = config or DataConfig(source="files", text_field=text_field)
+    described = descriptions(candidates)
+    skip(lambda file: "describes the data" if file.name in described else None)
     stale = leftovers({file.name: file.path for file in candidates})
     skip(lambda file: None if file.is_named or file.name not in stale else _by_name(file) or stale[file.name])
     _convert(result, config, on_progress)
     skip(lambda file: _unusable(file, has_scripts=bool(config.scripts)))
+    _choose_tokens_or_text(result, where)
     mark_titles([file for file in result.files if file.path is not None])
     unsplit = assign_splits(result.files, card, result.notes)
     skip(lambda file: unsplit.get(file.name))
     _assign_splits(result.files)
     skip(lambda file: "test split" if file.split == "test" else None)
-    is_tokenised = any(format_of(file.name) == "tokens" and _split_words(file.name) for file in result.files)
-    if is_tokenised:
-        skip(lambda f: None if f.is_named or format_of(f.name) == "tokens" else "the tokenised files are used instead")
-    elif any(format_of(file.name) != "tokens" for file in result.files):
-        skip(lambda file: "binary" if format_of(file.name) == "tokens" and not file.is_named else None)
     text_size = sum(file.size for file in result.files if format_of(file.name) == "text" and not _is_script(file))
     all_text_size = sum(file.size for file in result.files if format_of(file.name) == "text")
     table_size = sum(file.size for file in result.files) - all_text_size
@@ -148,6 +150,7 @@ def select(
         more = f"; and {len(reasons) - 5} more" if len(reasons) > 5 else ""
         detail = printable("; ".join(reasons[:5])) + more or "it has no files"
         raise DataError(f"no text in {where} to train on ({detail}){_way_out(result, config)}")
+    _check_splits(result, where)
     result.warnings += _left_out(result, list(result.found.values()), where)
     local = [Source(file.name, file.path, size=file.size) for file in result.files if file.path]
     result.warnings += markup_warnings(local, config)
@@ -163,6 +166,53 @@ def _convert(selection: Selection, config: DataConfig, on_progress: OnProgress) 
     selection.skip(lambda file: _ARCHIVE if plain_name(file.name).endswith(_ARCHIVES) else None)
     convert_originals(selection, config, on_progress)
     selection.files += others
+
+
+def _choose_tokens_or_text(selection: Selection, where: str) -> None:
+    """Skip a folder's ``.bin`` files, or the text from which they were made. Raises :class:`DataError` if in doubt."""
+    tokens = [file for file in selection.files if format_of(file.name) == "tokens" and not file.is_named]
+    others = [file for file in selection.files if format_of(file.name) != "tokens"]
+    if not tokens or not others:
+        return
+    splits = {file.name: {split for split, _ in _split_words(file.name)} for file in tokens}
+    size = sum(file.size for file in tokens if not splits[file.name] or "train" in splits[file.name])
+    is_data_set = any(found & {"train", "validation"} for found in splits.values())
+    if not is_data_set or size * OUTWEIGHS < sum(file.size for file in others):
+        selection.skip(lambda file: "binary" if file.name in splits else None)
+        return
+    stems = {("input",), ("prepare",), *(_stem_words(file.name) for file in tokens)}  # The first two are nanoGPT's.
+    rivals = [file for file in others if not file.is_named and _stem_words(file.name) not in stems]
+    has_more_texts = sum(not _is_script(file) for file in rivals) > len(tokens)
+    if has_more_texts or sum(file.size for file in rivals) * OUTWEIGHS > size:
+        raise DataError(
+            f"{where} may be a data set of token ids ({printable(tokens[0].name)}), or one of text "
+            f"({printable(rivals[0].name)}); specify the files to train on with --data, or move the others out"
+        )
+    reason = "the tokenised files are used instead"
+    selection.skip(lambda file: None if file.is_named or file.name in splits else reason)
+
+
+def _check_splits(selection: Selection, where: str) -> None:
+    """Raise :class:`DataError` if a word in the names of some local files keeps most of the data from training."""
+    unused = {name for name, why in selection.skipped.items() if why.startswith((_NO_SPLIT, "test split"))}
+    local = [file for file in selection.found.values() if file.path and not file.is_named]
+    guessed = [file for file in local if file.name in unused or _is_named_for(file, "validation")]
+    trained = selection.used_for("train")
+    if any(_is_named_for(file, "train") for file in trained):  # Its test files may have any size.
+        guessed = [file for file in guessed if file.split == "train"]
+    size = sum(file.size for file in guessed)
+    if size > MOST_UNTRAINED * sum(file.size for file in trained):
+        name = max(guessed, key=lambda file: file.size).name
+        use = printable(f"{name}: {selection.skipped.get(name, 'validation split')}")
+        raise DataError(
+            f"{where} may be a data set of which {human_bytes(size)} is not for training ({use}), or all of it may be "
+            "training data; specify the files to train on with --data, or rename those that are named for a split"
+        )
+
+
+def _is_named_for(file: Candidate, split: Split) -> bool:
+    words = _split_words(file.within if file.split == "validation" else file.name, is_wide=True)
+    return file.split == split and not file.is_titled and any(found == split for found, _ in words)
 
 
 def _way_out(selection: Selection, config: DataConfig) -> str:
@@ -222,7 +272,8 @@ def _is_script(file: Candidate) -> bool:
 
 
 def _by_name(file: Candidate) -> str | None:
-    return is_clutter(file.name) or ("metadata" if _METADATA.fullmatch(plain_name(file.name)) else None)
+    clutter = is_clutter(file.name, descriptions=not is_readme(file.name))
+    return clutter or ("metadata" if _METADATA.fullmatch(plain_name(file.name)) else None)
 
 
 def _unusable(file: Candidate, *, has_scripts: bool) -> str | None:
