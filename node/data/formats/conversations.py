@@ -26,6 +26,10 @@ _REASONING_PARTS = ("reasoning", "thinking")
 _MASK_KEYS = ("weight", "loss_weight", "train", "training")
 
 
+class Verbatim(str):
+    """A cell that spells a conversation, but stays text like the other cells of its column."""
+
+
 def is_empty(value: Any) -> bool:
     """Return whether a cell or key has no value. Tables fill in such values for the keys that only other rows have."""
     return value is None or (isinstance(value, str | list | dict) and not value)
@@ -44,13 +48,27 @@ def decoded(value: Any) -> Any:
 def is_turns(value: Any) -> bool:
     """Return whether ``value`` is a turn or a list of turns, or such a list written as JSON."""
     if isinstance(value, str):  # An answer may be JSON that happens to have a role, so text must look like a chat.
-        turns = decoded(value)
+        turns = None if isinstance(value, Verbatim) else decoded(value)
         if not isinstance(turns, list) or not turns or not isinstance(turn := turns[0], dict):
             return False
         role = lower(str(turn.get("role", turn.get("from"))))
         return ROLES.get(role, role) in CHAT_ROLES and bool(turn.keys() & _CONTENT_KEYS)
     first = value[0] if isinstance(value, list) and value else value
     return isinstance(first, dict) and ("role" in first or ("from" in first and "value" in first))
+
+
+def are_plain(value: Any) -> bool:
+    """Return whether ``value`` is a list of turns with only a usual role and some text. Most are, and need no work."""
+    if type(value) is not list or not value:
+        return False
+    return all(
+        type(turn) is dict
+        and len(turn) == 2
+        and turn.get("role") in ("user", "assistant", "system")
+        and type(turn.get("content")) is str
+        and turn["content"]
+        for turn in value
+    )
 
 
 def turns_of(value: Any, report: Report) -> list[Turn]:
@@ -60,6 +78,8 @@ def turns_of(value: Any, report: Report) -> list[Turn]:
         LeftOut: A turn is malformed, or has a field that cannot be honoured.
     """
     value = decoded(value)
+    if are_plain(value):
+        return [{"role": turn["role"], "content": turn["content"]} for turn in value]
     turns = [_turn(turn, report) for turn in (value if isinstance(value, list) else [value])]
     waiting: list[str] = []
     for at, turn in enumerate(turns):  # ShareGPT and legacy functions have no ids, and some templates insist on them.

@@ -4,6 +4,7 @@ Tables are read through :mod:`.columns` and :mod:`.examples`.
 """
 
 import contextlib
+import functools
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
@@ -24,7 +25,7 @@ from .literals import count_spelled
 from .nested import unnested
 from .report import LeftOut, Report, Unsupported
 from .rows import BROKEN, Rows, arrow_rows, column_key, csv_rows, json_rows
-from .shapes import has_one_turn_each, normalised, rows_of
+from .shapes import ColumnKinds, has_one_turn_each, normalised, rows_of
 from .streams import UNDECODABLE, Source, open_text, plain_name
 from .token_files import read_tokens, width_of
 
@@ -225,7 +226,24 @@ def _keys(column: str) -> list[str]:
 
 
 def _table_rows(source: Source, config: DataConfig) -> Rows:
-    """Yield the rows of a table with all their columns."""
+    """Yield the rows of a table with all their columns. Those of an original have one kind of cell in a column."""
+    if not source.is_original:
+        return _stored_rows(source, config)
+
+    @functools.cache
+    def first_rows() -> list[Any]:
+        with contextlib.closing(_stored_rows(source._replace(takes_row=None), config)) as rows:
+            return list(itertools.islice(rows, SAMPLE_ROWS))
+
+    def marked_rows() -> Rows:
+        kinds = ColumnKinds(parse_columns(config.columns) if config.columns else {}, first_rows)
+        with contextlib.closing(_stored_rows(source, config)) as rows:
+            yield from map(kinds.marked, rows)
+
+    return marked_rows()
+
+
+def _stored_rows(source: Source, config: DataConfig) -> Rows:
     kind = format_of(source.name)
     if kind == "csv":
         rows = csv_rows(source, _wanted(config))
@@ -321,9 +339,13 @@ class Reader:
             yield Chunk(example=example)
 
     def _examples(self, source: Source, roles: dict[str, str]) -> Iterator[Chunk]:
+        is_json = source.is_original and format_of(source.name) == "json"
+        answer = roles.get("output", roles.get("completion", ""))
         for row in _normalised(_table_rows(source, self._config), roles, self._config, self.report):
             if isinstance(row, dict) or (isinstance(row, list) and is_turns(row)):
                 cells = cells_of(row) if isinstance(row, dict) else {"messages": row}
+                if is_json and isinstance(cells.get(answer), bool):
+                    cells[answer] = "true" if cells[answer] else "false"
                 for example in _examples_in(cells, roles, self.report):
                     if isinstance(example, LeftOut):
                         self.report.drop(str(example))

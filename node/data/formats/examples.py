@@ -7,8 +7,9 @@ from typing import Any
 import msgspec
 
 from .columns import ANSWERS, NAMES, QUESTIONS, columns_named
-from .conversations import Turn, decoded, is_empty, is_turns, tools_of, turns_of
+from .conversations import Turn, Verbatim, decoded, is_empty, is_turns, tools_of, turns_of
 from .report import LeftOut, Report, Unsupported
+from .rows import Spelled
 
 MEDIA = ("image", "images", "video", "videos", "audio", "audios")
 PREFERENCE = "preference data: the chosen answers are trained, and the rejected ones are not used"
@@ -107,12 +108,29 @@ def example_of(cells: Mapping[str, Any], roles: Mapping[str, str], report: Repor
     else:
         example = _question_and_answer(row, report)
     try:
-        msgspec.json.encode(example)
+        example = _with_builtin_types(example)
     except UnicodeEncodeError, TypeError, RecursionError:
         raise LeftOut("it has invalid bytes, or a value that JSON cannot hold") from None
     for key in row.left:
         report.ignore(key)
     return example
+
+
+def _with_builtin_types(example: Example) -> Example:
+    """Return an example whose values have exactly the types of JSON. Raises what the encoder does for others."""
+    try:
+        msgspec.json.encode(example)
+    except TypeError:
+        return msgspec.json.decode(msgspec.json.encode(example, enc_hook=_builtin), type=Example)
+    return example
+
+
+def _builtin(value: Any) -> float | str:
+    if isinstance(value, Spelled):
+        return float(value)
+    if isinstance(value, Verbatim):
+        return str(value)
+    raise TypeError(type(value))
 
 
 def list_unused(cells: Mapping[str, Any], roles: Mapping[str, str], report: Report) -> None:

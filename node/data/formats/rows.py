@@ -35,6 +35,25 @@ _STRING_OR_LAST_COMMA = re.compile(r'(?s)"(?:[^"\\]++|\\.)*+"?|,(?=\s*+(?:[\]}]|
 _BETWEEN_VALUES = re.compile(r"[\s,]*")
 
 
+class Spelled(float):
+    """A number in an original JSON file. As text it keeps its spelling, such as 1.10 or 0.00001."""
+
+    __slots__ = ("_text",)
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+
+    def __str__(self) -> str:
+        return self._text
+
+
+_ORIGINAL_DECODER = json.JSONDecoder(strict=False, parse_float=Spelled)
+
+
+def _decoder_of(source: Source) -> json.JSONDecoder:
+    return _ORIGINAL_DECODER if source.is_original else _DECODER
+
+
 def column_key(name: object) -> str:
     """Return a column name without the differences in case and surrounding space that do not matter."""
     return lower(str(name).strip())
@@ -61,12 +80,15 @@ def json_rows(source: Source, wanted: Collection[str]) -> Rows:
         wanted: The keys that may hold the text. An object without any of them that wraps a list stands for that list.
     """
     by_line = is_json_lines(source)
+    decoder = _decoder_of(source)
     with open_text(source) as text:
         if by_line:
             for line in _lines(text):
                 if (line is None or line.strip()) and _is_taken(source):
-                    row = BROKEN if line is None else _parse(line.lstrip("\ufeff"))
-                    yield _parse(_without_last_commas(line)) if row is BROKEN and line and source.is_original else row
+                    row = BROKEN if line is None else _parse(line.lstrip("\ufeff"), decoder)
+                    if row is BROKEN and line and source.is_original:
+                        row = _parse(_without_last_commas(line), decoder)
+                    yield row
             return
         values = _json_values(text, source)
         first = list(itertools.islice(values, 2))
@@ -81,9 +103,9 @@ def _is_taken(source: Source) -> bool:
     return source.takes_row is None or source.takes_row()
 
 
-def _parse(line: str) -> Any:
+def _parse(line: str, decoder: json.JSONDecoder = _DECODER) -> Any:
     try:
-        return _DECODER.decode(line)
+        return decoder.decode(line)
     except ValueError, RecursionError:
         return BROKEN
 
@@ -115,7 +137,7 @@ def _json_values(text: IO[str], source: Source) -> Iterator[Any]:
             at, is_open = at + 1, False
             continue
         try:
-            value, at = _DECODER.raw_decode(buffer, at)
+            value, at = _decoder_of(source).raw_decode(buffer, at)
         except (ValueError, RecursionError) as error:
             rest = buffer[at:]
             # A comma at the end of the buffer may be followed by a value.

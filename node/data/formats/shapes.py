@@ -3,12 +3,12 @@
 import contextlib
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from .characters import is_digits, lower
 from .columns import NAMES, cells_of
-from .conversations import CHAT_ROLES, IS_EMPTY, ROLES, Turn, decoded, is_empty, is_turns
+from .conversations import CHAT_ROLES, IS_EMPTY, ROLES, Turn, Verbatim, are_plain, decoded, is_empty, is_turns
 from .literals import count_spelled, read_literal
 from .report import LeftOut, Report
 from .rows import column_key
@@ -30,6 +30,8 @@ _NESTED = (
 _TRAINED = ("instruction", "input", "output", "prompt", "completion", "chosen")
 _SPELLED_TURN = re.compile(rf"""(?i)['"](role|from)['"]: ?['"]({"|".join([*CHAT_ROLES, *_ROLES])})['"]""")
 """Finds the role of a turn in text, such as ``'role': 'user'``."""
+NEARLY_ALL = 0.9
+"""A column holds conversations if this share of its filled cells spells one."""
 _ROLE_OF = {name: role for role, names in NAMES.items() for name in names}
 
 
@@ -67,7 +69,10 @@ def normalised(row: Any, named: Mapping[str, str], report: Report) -> Any:
         roles = _ROLE_OF | {key: role for role, key in named.items()} | _RENAMED
         row = _unwrapped(row, roles)
         cells = cells_of({key: _parsed(cell, column_key(key), roles) for key, cell in row.items()})
-        cells = {key: _cell(_without_nan(cell), key, roles.get(key, key), report) for key, cell in cells.items()}
+        for key, cell in cells.items():
+            role = roles.get(key, key)
+            if role != "messages" or not are_plain(cell):
+                cells[key] = _cell(_without_nan(cell), key, role, report)
     except RecursionError:
         raise LeftOut("it is nested too deeply") from None
     for key in cells.keys() & _RENAMED:
@@ -75,6 +80,58 @@ def normalised(row: Any, named: Mapping[str, str], report: Report) -> Any:
         if cells.get(usual_key) is None and key not in named.values():
             cells[usual_key] = cells.pop(key)
     return cells
+
+
+class ColumnKinds:
+    """Decides once for each column of an original whether its strings are text or spelled conversations.
+
+    Args:
+        named: The columns that the user has chosen, by role.
+        first_rows: Returns a sample. It is called only if a string spells a conversation.
+    """
+
+    def __init__(self, named: Mapping[str, str], first_rows: Callable[[], list[Any]]) -> None:
+        self._roles = _ROLE_OF | {key: role for role, key in named.items()} | _RENAMED
+        self._first_rows = first_rows
+        self._has_turns: dict[str, bool] = {}
+
+    def marked(self, row: Any) -> Any:
+        """Return ``row``, after making :class:`.Verbatim` each conversation that is spelled in a column of text."""
+        for name, cell in row.items() if isinstance(row, dict) else ():
+            if _has_bracket(cell) and _looks_like_turns(cell) and not self._holds_turns(column_key(name)):
+                row[name] = Verbatim(cell)
+        return row
+
+    def _holds_turns(self, key: str) -> bool:
+        if key not in self._has_turns:
+            self._has_turns[key] = self._decide(key)
+        return self._has_turns[key]
+
+    def _decide(self, key: str) -> bool:
+        role = self._roles.get(key, key)
+        if role in (*_NESTED, "system"):
+            return True
+        rows = [{column_key(name): row[name] for name in row} for row in self._first_rows() if isinstance(row, dict)]
+        cells = [row[key] for row in rows if not is_empty(_without_nan(row.get(key)))]
+        chats = [cell for cell in cells if _looks_like_turns(cell)]
+        if not chats or len(chats) < NEARLY_ALL * len(cells):
+            return False
+        questions = [row[name] for row in rows for name in row if self._roles.get(name) in ("instruction", "prompt")]
+        if role in ("output", "completion") and questions and not any(map(_looks_like_turns, questions)):
+            # An answer that begins with a question of its own is a dialogue which the model is asked to write.
+            opening = _SPELLED_TURN.search(str(chats[0]))
+            return opening is None or _role(opening[2]) not in ("system", "user")
+        return True
+
+
+def _has_bracket(cell: Any) -> bool:
+    return isinstance(cell, str) and cell.lstrip().startswith(("[", "{"))
+
+
+def _looks_like_turns(cell: Any) -> bool:
+    if isinstance(cell, str):
+        return _has_bracket(cell) and (_SPELLED_TURN.search(cell) is not None or is_turns(cell))
+    return isinstance(cell, list | dict)
 
 
 def _unwrapped(row: dict[Any, Any], roles: Mapping[str, str]) -> dict[Any, Any]:
@@ -107,7 +164,7 @@ def _role(name: Any) -> str:
 
 def _parsed(cell: Any, key: str, roles: Mapping[str, str]) -> Any:
     """Return the list or object that a cell spells, unless the cell may be meant as text."""
-    if not isinstance(cell, str) or not cell.lstrip().startswith(("[", "{")):
+    if not _has_bracket(cell) or isinstance(cell, Verbatim):
         return None if cell == "" else cell
     role = roles.get(key, key)
     is_chat = _spells_turns(cell, key, role)
