@@ -4,10 +4,13 @@ import contextlib
 import os
 import re
 import shutil
+import tempfile
+import time
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
-from atoll.protocol.base.disk import disk_error, replace_file
+from atoll.node.hub.access import cache_home
+from atoll.protocol.base.disk import disk_error, replace_file, sync_file
 from atoll.protocol.base.errors import DiskFull
 from atoll.protocol.base.private_files import make_private_folder
 
@@ -20,6 +23,8 @@ UNPACKED = 3
 """About how many times larger a shard is when it is unpacked."""
 RESERVE = 100_000_000
 """Bytes of the disk that are left free for the rest of the state folder."""
+ABANDONED_AFTER = 3600.0
+"""Seconds without a write after which a partial file has no writer."""
 _WHOLE_NAME = r"[0-9a-f]{40}|[0-9a-f]{64}|\d+\.(?:chunks|jsonl)|\d+-\d+\.tokens"
 _SHARD_NAME = re.compile(rf"({_WHOLE_NAME})(?:\.part)?|\.({_WHOLE_NAME})\.\d+\.tmp")
 """The name of a file of the cache, which may be half downloaded or half written. A state folder of 0.9.0 or before
@@ -146,7 +151,8 @@ def disk_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise disk_error(path, error) from None
+        setting = "ATOLL_CACHE" if path.is_relative_to(cache_home()) else "--state"
+        raise disk_error(path, error, setting) from None
 
 
 def write_atomically(target: Path, blocks: Iterable[bytes]) -> None:
@@ -154,3 +160,32 @@ def write_atomically(target: Path, blocks: Iterable[bytes]) -> None:
     with disk_errors(target):
         make_private_folder(target.parent)
         replace_file(target, iter(blocks), durable=True)
+
+
+def write_unnamed(target: Path, blocks: Iterable[bytes]) -> int:
+    """Do :func:`write_atomically` for blocks that take long to make, and return the size of the file.
+
+    It has no name until it is complete, so the system frees it however this process ends.
+    """
+    with disk_errors(target):
+        make_private_folder(target.parent)
+        with tempfile.TemporaryFile(dir=target.parent) as file:
+            file.writelines(blocks)
+            size = file.tell()
+            file.flush()
+            sync_file(file.fileno())
+            try:
+                os.link(f"/proc/self/fd/{file.fileno()}", target, follow_symlinks=True)
+            except OSError:  # The target exists, or the system cannot name an open file.
+                file.seek(0)
+                write_atomically(target, iter(lambda: file.read(1 << 20), b""))
+    return size
+
+
+def remove_abandoned(folder: Path) -> None:
+    """Delete what interrupted calls of :func:`write_atomically` have left in the subfolders of ``folder``."""
+    for path in folder.glob("*/.*.tmp"):
+        with contextlib.suppress(OSError):
+            is_own = re.fullmatch(r"\.[0-9a-f]{32}-[0-9a-f]{32}\.\d+\.tmp", path.name) is not None
+            if is_own and time.time() - path.stat().st_mtime > ABANDONED_AFTER:
+                path.unlink()

@@ -342,17 +342,20 @@ class MemoryDisk(Disk):
         return "memory"
 
 
-def disk_error(path: Path, error: OSError) -> AtollError:
-    """Convert an ``OSError`` about ``path`` into an atoll error. Lack of space becomes :class:`DiskFull`."""
+def disk_error(path: Path, error: OSError, setting: str = "--state") -> AtollError:
+    """Convert an ``OSError`` about ``path`` into an atoll error. Lack of space becomes :class:`DiskFull`.
+
+    ``setting`` is the option or variable that moves ``path``.
+    """
     # EFBIG is the file size limit of the process or the file system, which has the same effect as a full disk.
     if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
         reason = "file size limit reached" if error.errno == errno.EFBIG else "no space left on the disk"
-        return DiskFull(f"{reason} of {path}; free some, or choose another folder with --state")
+        return DiskFull(f"{reason} of {path}; free some, or choose another folder with {setting}")
     if error.errno == errno.EIO:
         return ResourceError(
-            f"the disk of {path} reports input/output errors; check it, or choose another with --state"
+            f"the disk of {path} reports input/output errors; check it, or choose another with {setting}"
         )
-    return folder_error(path, error)
+    return folder_error(path, error, setting)
 
 
 def replace_file(

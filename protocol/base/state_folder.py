@@ -341,9 +341,9 @@ def _write_new(path: Path, content: bytes) -> None:
             raise
 
 
-def folder_error(path: Path, error: OSError) -> AtollError:
+def folder_error(path: Path, error: OSError, setting: str = "--state") -> AtollError:
     """Convert an ``OSError`` about the state folder ``path`` into an atoll error that names the remedy."""
-    remedy = "choose another folder with --state"
+    remedy = f"choose another folder with {setting}"
     with contextlib.suppress(StateError):
         if path.is_relative_to(state_home()):
             remedy += " or XDG_STATE_HOME"

@@ -4,20 +4,18 @@ import contextlib
 import functools
 import hashlib
 import os
-import tempfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
 
-from atoll.node.data.cache import disk_errors, write_atomically
+from atoll.node.data.cache import write_atomically, write_unnamed
 from atoll.node.data.formats.documents import format_of
 from atoll.node.data.formats.streams import Source, head_of
 from atoll.node.hub.access import cache_home
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
-from atoll.protocol.base.private_files import make_private_folder
 from atoll.protocol.sync.file_list import hash_range
 
 from .chat_exports import convert_chats, is_chat_export
@@ -29,7 +27,7 @@ from .rich_text import convert_office_file, convert_rtf
 from .word import convert_document
 from .workbooks import convert_workbook
 
-VERSION = 7
+VERSION = 8
 """Part of the name of each result in the cache. Raise it whenever a converter gives another text."""
 _RECORD = "record.json"
 
@@ -135,19 +133,10 @@ def _stored(folder: Path) -> _Record | None:
 def _write(path: Path, kind: Kind, folder: Path) -> _Record:
     output = _read(path, kind)
     sizes = {}
-    with disk_errors(folder):
-        make_private_folder(folder.parent)
-        # Several nodes of one machine may convert the same file at once.
-        with tempfile.TemporaryDirectory(dir=folder.parent, prefix=".new-") as scratch:
-            for number, (name, texts) in enumerate(output.parts.items()):
-                part = Path(scratch, str(number))
-                write_atomically(part, (text.encode(errors="replace") for text in texts))
-                sizes[name] = part.stat().st_size
-            record = _Record(sizes, output.losses, output.labels, {str(each): _hash_of(each) for each in output.linked})
-            write_atomically(Path(scratch, _RECORD), [msgspec.json.encode(record)])
-            folder.mkdir(exist_ok=True)
-            for name in (*map(str, range(len(sizes))), _RECORD):
-                os.replace(Path(scratch, name), folder / name)
+    for number, (name, texts) in enumerate(output.parts.items()):
+        sizes[name] = write_unnamed(folder / str(number), (text.encode(errors="replace") for text in texts))
+    record = _Record(sizes, output.losses, output.labels, {str(each): _hash_of(each) for each in output.linked})
+    write_atomically(folder / _RECORD, [msgspec.json.encode(record)])
     return record
 
 

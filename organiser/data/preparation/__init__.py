@@ -22,7 +22,7 @@ from typing import NamedTuple
 import msgspec
 
 from atoll import __version__
-from atoll.node.data.cache import RESERVE, disk_errors
+from atoll.node.data.cache import RESERVE, disk_errors, remove_abandoned
 from atoll.node.data.formats.columns import PREPARED, is_examples
 from atoll.node.data.formats.documents import format_of
 from atoll.node.data.formats.streams import compression_of
@@ -86,6 +86,7 @@ def prepare(
     total = sum(file.size for file in selection.files)
     new = [file for file in selection.files if not _was_prepared(file)]
     if new:
+        remove_abandoned(cache_home() / "converted")
         check_space(cache_home(), sum(file.size for file in new) + RESERVE, "the copy of the data that is trained")
     read_keys = TemplateKeys(tokenizer, config)
     done = 0

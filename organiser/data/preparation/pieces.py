@@ -10,9 +10,7 @@ from pathlib import Path
 
 import numpy as np
 
-from atoll.node.data.cache import disk_errors
-from atoll.protocol.base.disk import replace_file
-from atoll.protocol.base.private_files import make_private_folder
+from atoll.node.data.cache import disk_errors, write_unnamed
 from atoll.protocol.sync.file_list import mark_hashed
 
 from ..selecting.candidates import PreparedPiece
@@ -71,9 +69,8 @@ def write_pieces(
             written += piece.content_size
             on_written(written)
 
+    write_unnamed(path, stored_bytes())
     with disk_errors(path):
-        make_private_folder(path.parent)
-        replace_file(path, stored_bytes())
         mark_hashed(path)
     return pieces
 
