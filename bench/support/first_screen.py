@@ -62,7 +62,7 @@ def measure_handbook(folder: Path, name: str) -> Row:
     random.Random(0).shuffle(paragraphs)
     handbook = folder / "handbook.txt"
     handbook.write_text("\n\n".join(paragraphs))
-    options = ["--model", MODEL, "--lora", "8", "--data", str(handbook), "--set", "data.hold_out=false"]
+    options = ["--model", MODEL, "--lora", "8", "--data", str(handbook)]
     model, row = _train_hosted(folder, options)
     return row | _score(Judge(MODEL), model, facts, everyday)
 

@@ -186,16 +186,14 @@ def show(
 
 def _save(survey: Survey, folder: Path) -> dict[str, Path]:
     """Copy the prepared files under the names that the index gives them, and return the copy of each original."""
-    from atoll.node.data.progress import progress_watcher
+    from atoll.node.data.progress import named_step, progress_watcher
     from atoll.organiser.data.preparation.saving import save
 
     pairs = zip(survey.selection.files, survey.index.files, strict=True)
     paths = {file.name: folder / listed.name for file, listed in pairs if file.prepared}
-    save(
-        {paths[file.name]: file.prepared for file in survey.selection.files if file.prepared},
-        folder,
-        progress_watcher(),
-    )
+    copies = {paths[file.name]: file.prepared for file in survey.selection.files if file.prepared}
+    with named_step("saving the data"):
+        save(copies, folder, progress_watcher())
     return paths
 
 
@@ -235,6 +233,7 @@ def reporting() -> Iterator[list[Survey]]:
 
     Steps that share a block also share one reading of the data.
     """
+    from atoll.node.data.progress import progress_step
     from atoll.organiser.data.pinning import watching
     from atoll.organiser.data.row_cache import remembering
 
@@ -252,7 +251,7 @@ def reporting() -> Iterator[list[Survey]]:
                 pause = min(2 * pause, LONGEST_SILENCE)
             due = time.monotonic() + pause
             erase()
-            line = f"reading the data: {human_bytes(done)} of {human_bytes(total)}"
+            line = f"{progress_step()}: {human_bytes(done)} of {human_bytes(total)}"
             print(line, end="\r" if is_terminal else "\n", file=sys.stderr, flush=True)
 
     def erase() -> None:

@@ -211,6 +211,8 @@ def _held_out_answers(
         questions = held_out_questions(data, spec, tokenizer, count)
     if data.hold_out is False and data.val_path is None:
         print_warning("this run has data.hold_out = false, so it was trained on these questions too")
+    elif data.too_small:
+        print_warning("this run had too little data to hold any out, so it may have been trained on these questions")
     if len(questions) < count:
         print_warning(
             f"the validation data has only {several(len(questions), 'question')}; a run with --val-data can have more"

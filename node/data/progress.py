@@ -7,6 +7,7 @@ from contextvars import ContextVar
 from atoll.protocol.sync.file_list import OnProgress
 
 _watcher: ContextVar[OnProgress] = ContextVar("watcher", default=lambda done, total: None)
+_step: ContextVar[str] = ContextVar("step", default="reading the data")
 
 
 @contextlib.contextmanager
@@ -19,3 +20,15 @@ def watching_progress(on_progress: OnProgress) -> Iterator[None]:
 def progress_watcher() -> OnProgress:
     """Return what the enclosing :func:`watching_progress` reports to."""
     return _watcher.get()
+
+
+@contextlib.contextmanager
+def named_step(name: str) -> Iterator[None]:
+    """Within the block, progress is reported under this name."""
+    with _step.set(name):
+        yield
+
+
+def progress_step() -> str:
+    """Return the name of the step whose progress is being reported."""
+    return _step.get()

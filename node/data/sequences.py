@@ -59,6 +59,11 @@ class Tally(msgspec.Struct, omit_defaults=True):
         sums = {name: getattr(self, name) + getattr(other, name) for name in self.__struct_fields__}
         return Tally(**sums | {"longest": max(self.longest, other.longest)})
 
+    def scaled(self, factor: float) -> Tally:
+        """Return the estimate for ``factor`` times as many rows of the same kind."""
+        counts = {name: round(getattr(self, name) * factor) for name in self.__struct_fields__}
+        return Tally(**counts | {"longest": self.longest})
+
     @property
     def has_examples(self) -> bool:
         return bool(self.examples or self.dropped or self.rejected)

@@ -117,7 +117,7 @@ class DataConfig(Table):
     """The share of ordinary conversations that keep a chat model with LoRA close to its base. They do not count towards
     the budget."""
     hold_out: bool | None = None
-    """Whether validation data is kept out of training, as it is by default."""
+    """Whether validation data is kept out of training. By default it is, except in a source of few rows."""
     fill: float | None = Field(default=None, gt=0, le=1)
     """The share of the budget's tokens that is not padding, for display. Signing computes it."""
     system_prompt: str | None = Field(default=None, max_length=MAX_SYSTEM_PROMPT)

@@ -1,11 +1,13 @@
 """Completes an index: what it holds out, and the sequences that its examples fill, each of which is one sample unit."""
 
 import contextlib
+import math
 import shutil
 import tempfile
 from collections.abc import Iterator
 from operator import attrgetter
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -34,6 +36,11 @@ from .survey import Survey
 
 COUNTED_HUB_BYTES = 1 << 28
 """Up to this size, examples on the Hub are downloaded and counted. Of a larger data set, a sample is counted."""
+COUNTED_LOCAL_BYTES = 1 << 25
+"""Up to this size, local examples are all counted. Of more, a shard that resembles a counted one is estimated."""
+ESTIMATES_PER_COUNT = 31
+LIKE_ROWS = 0.1
+"""Two shards of the same files resemble each other if their mean rows differ by less than this share."""
 SAMPLED_PARTS = 8
 PARTS_PER_BOUND = 4
 """Of unread data, each validation part holds out about the share that it would if there were at most so many."""
@@ -49,6 +56,34 @@ class ShardCounter(ShardTokenizer):
     def source_of(self, member: Member) -> Source:
         """Return how to read a piece, which is downloaded if it is on the Hub."""
         return self._source(member)
+
+
+class _Rows(NamedTuple):
+    """What preparing has found out about a shard."""
+
+    files: set[int]
+    count: int
+    size: int
+
+    def resembles(self, other: _Rows) -> bool:
+        is_alike = math.isclose(self.size * other.count, other.size * self.count, rel_tol=LIKE_ROWS)
+        return self.files == other.files and is_alike
+
+
+def _rows_of_shards(source: Survey) -> dict[int, _Rows]:
+    """Describe the prepared training shards that may be estimated, by their numbers in the whole index."""
+    files = source.selection.files
+    pieces = {piece.digest: piece for file in files if file.prepared for piece in file.prepared.pieces}
+    rows = {}
+    for number, members in enumerate(source.index.members()):
+        shard = source.index.shards[number]
+        own = [pieces[member.piece.digest] for member in members if member.piece.digest in pieces]
+        # Tokenising also checks that the ids of a table are the tokenizer's.
+        has_ids = any("input_ids" in (files[member.number].column or "") for member in members)
+        if own and number in source.example_shards and shard.parts == 1 and not shard.is_validation and not has_ids:
+            count, size = sum(piece.rows for piece in own), sum(piece.content_size for piece in own)
+            rows[source.first_shard + number] = _Rows({member.number for member in members}, count, size)
+    return rows if sum(shard.size for shard in rows.values()) > COUNTED_LOCAL_BYTES else {}
 
 
 def hold_out_rows(survey: Survey, config: DataConfig, tokenizer: Tokenizer | None, context: int | None) -> None:
@@ -77,7 +112,7 @@ def hold_out_rows(survey: Survey, config: DataConfig, tokenizer: Tokenizer | Non
                 tokens = schedule.quota * max(len(schedule.validation) // PARTS_PER_BOUND, 1)
                 below[number] = digest_at(min(tokens * shard.parts / shard.tokens, 1 / HELD_OUT_SHARE))
             sparing.add(number, schedule, parts)
-        index = sparing.index(trains_all=config.hold_out is False)
+        index = sparing.index(hold_out=config.hold_out)
         _record_choice(survey, config, sparing, index)
     survey.index = msgspec.structs.replace(index, held_out_below=below)
     is_too_small = len(index.too_small) == max(len(index.sources), 1)
@@ -89,9 +124,7 @@ def _record_choice(survey: Survey, config: DataConfig, sparing: Sparing, index: 
     warnings = dict.fromkeys(sparing.without_scored_examples(index), NO_SCORED_EXAMPLE)
     if config.hold_out is not False:
         warnings |= dict.fromkeys(index.too_small, TOO_SMALL)
-        cost = sparing.cost(index)
-        survey.selection.held_out = {survey.selection.files[number].name for number in cost.files}
-        survey.held_out_text = cost.text_tokens
+        survey.selection.held_out = {survey.selection.files[number].name for number in sparing.held_out_files(index)}
     for source, warning in warnings.items():
         survey.warnings.append(f"{printable(index.sources[source])}: {warning}" if index.sources else warning)
 
@@ -160,18 +193,26 @@ def count_source(
             survey.overlap = survey.overlap or Overlap()
             shards.overlap = survey.overlap
         validation = [part for part in shards.schedule.validation if part.shard in sizes]
+        rows = _rows_of_shards(source)
+        models: dict[int, Tally] = {}  # The recently counted shards, from which others are estimated.
         for number in chosen:
             shard = index.shards[number]
+            models = {other: models[other] for other in models if number - other <= ESTIMATES_PER_COUNT}
+            alike = [other for other in models if number in rows and rows[number].resembles(rows[other])]
             sequences = []
             trained_before = total.trained
             for part in (Part(number, at) for at in range(shard.parts)):
                 if not shard.is_validation or part in validation:
-                    tally = shards.count(part)
+                    tally = _scaled(models[alike[-1]], rows[alike[-1]], rows[number]) if alike else shards.count(part)
+                    if alike:
+                        survey.report.note("only a sample of the examples was tokenised, so the counts are estimates")
+                    elif number in rows and tally.sequences:
+                        models[number] = tally
                     if is_hub and not total.has_examples and not tally.has_examples:
                         source.tally = total  # It is plain text.
                         return
                     total = total + tally
-                    if part in validation:
+                    if part in validation and not alike:
                         counted_validation_parts += 1
                     sequences.append(tally.sequences)
                 on_progress(done_bytes + sizes[number] * (part.number + 1) // shard.parts, total_bytes)
@@ -198,6 +239,14 @@ def count_source(
             f"no example{where} is left for {'validation' if has_train else 'training'}: "
             + (reasons or "give more data, or some with --val-data")
         )
+
+
+def _scaled(tally: Tally, counted: _Rows, rows: _Rows) -> Tally:
+    """Estimate a shard from the tally of a counted one. It gets rather too many sequences, but none without a row."""
+    estimate = tally.scaled(rows.size / counted.size)
+    factor = MARGIN * max(rows.size / counted.size, rows.count / counted.count)
+    estimate.sequences = min(math.ceil(factor * tally.sequences), rows.count)
+    return estimate
 
 
 def _has_samples(shard: Shard) -> bool:

@@ -12,12 +12,16 @@ import msgspec
 
 from atoll.node.data.formats.columns import is_examples
 from atoll.node.data.formats.copies import Stretches, choose_rows, cut_out, row_digest, text_digest
-from atoll.node.data.formats.documents import Chunk
+from atoll.node.data.formats.documents import Chunk, format_of
 from atoll.node.data.index import Index
 from atoll.node.data.mixing.excerpts import FILE_SHARE, USABLE, between_words, choose_excerpts
 from atoll.node.data.mixing.validation import PLACES
 from atoll.node.data.schedule import HELD_OUT_SHARE, Part, Schedule
 
+FEW_ROWS = 1000
+"""A source with tables is small up to so many rows. Each may be the only one that states its fact."""
+CHARACTERS_PER_ROW = 1000
+"""So much plain text counts as a row, if that gives more rows."""
 SAMPLED_TEXTS = 8
 SAMPLED_CHARACTERS = 2048
 """The tokens per character are estimated from so many characters of :data:`SAMPLED_TEXTS` texts."""
@@ -30,15 +34,6 @@ class _Held(NamedTuple):
     characters: int
     tokens: int
     stretches: Stretches | None = None
-
-
-class Cost(NamedTuple):
-    """What a choice keeps out of training."""
-
-    files: list[int]
-    """The numbers of the files that are held out whole."""
-    text_tokens: int
-    """The tokens that are taken from anything but examples."""
 
 
 class Sparing:
@@ -61,6 +56,8 @@ class Sparing:
         """The part and the digest of each file that counts as a row, by its number."""
         self._examples: set[str] = set()
         self._lengths: Counter[int] = Counter()
+        self._rows: dict[Part, float] = {}
+        """The rows in each part that was read, counting its plain text."""
         self._schedules: dict[int, Schedule] = {}
         """The sources that have no other validation data than what is chosen here."""
 
@@ -72,10 +69,15 @@ class Sparing:
         for part in parts:
             self._choose(part, schedule.quota, places)
 
-    def index(self, *, trains_all: bool) -> Index:
-        """Return the index with the choice. With ``trains_all``, the run trains on what it names too."""
+    def index(self, *, hold_out: bool | None) -> Index:
+        """Return the index with the choice. ``hold_out`` is the field of ``[data]``, where None spares small data."""
         self._return_excess()
-        too_small = [source for source, schedule in self._schedules.items() if not self._is_usable(schedule)]
+        trains_all = hold_out is False
+        too_small = [
+            source
+            for source, schedule in self._schedules.items()
+            if not self._is_usable(schedule) or (hold_out is None and self._has_few_rows(source, schedule))
+        ]
         for source in too_small:
             schedule = self._schedules[source]
             self._held = {digest: held for digest, held in self._held.items() if held.part not in schedule.validation}
@@ -99,15 +101,13 @@ class Sparing:
             too_small=too_small,
         )
 
-    def cost(self, index: Index) -> Cost:
-        """Return what the result of :meth:`index` holds out."""
-        held = {
-            digest: held
-            for digest, held in self._held.items()
-            if index.shards[held.part.shard].source not in index.too_small
-        }
-        files = [file for file, (_, digest) in self._single_rows.items() if digest in held]
-        return Cost(files, sum(held[digest].tokens for digest in held.keys() - self._examples))
+    def held_out_files(self, index: Index) -> list[int]:
+        """Return the numbers of the files that the result of :meth:`index` holds out whole."""
+        return [
+            file
+            for file, (part, digest) in self._single_rows.items()
+            if digest in self._held and index.shards[part.shard].source not in index.too_small
+        ]
 
     def without_scored_examples(self, index: Index) -> list[int]:
         """Return the sources that have examples, but only plain text in their validation set."""
@@ -143,6 +143,8 @@ class Sparing:
     def _choose(self, part: Part, quota: int, places: int) -> None:
         chunks = self._chunks_of(part)
         self._find_single_rows(part, chunks)
+        plain_text = sum(chunk.length for chunk in chunks if not chunk.is_example)
+        self._rows[part] = max(len(chunks), plain_text / CHARACTERS_PER_ROW)
         lengths: Counter[int] = Counter()
         as_rows = list(map(row_digest, chunks))
         digests = [digest or text_digest(chunk) for digest, chunk in zip(as_rows, chunks, strict=True)]
@@ -209,6 +211,15 @@ class Sparing:
         found = [self._held[digest] for digest in self._digests_in(schedule) & self._held.keys()]
         enough = min(USABLE, schedule.quota // 2)
         return any(held.stretches is None for held in found) or sum(held.characters for held in found) >= enough
+
+    def _has_few_rows(self, source: int, schedule: Schedule) -> bool:
+        """Return whether a source has tables and is small, judging by its validation parts."""
+        shards, members = self._index.shards, self._index.members()
+        formats = {format_of(member.file.name) for part in schedule.validation for member in members[part.shard]}
+        read = sum(shards[part.shard].tokens / shards[part.shard].parts for part in schedule.validation)
+        share = read / max(sum(shard.tokens for shard in shards if shard.source == source), 1)
+        rows = sum(self._rows[part] for part in schedule.validation)
+        return bool(formats - {"text", "tokens"}) and rows <= FEW_ROWS * share
 
     def _name_trained(self, part: Part, quota: int) -> None:
         """Name whole rows and texts of a source that can spare nothing. They give its loss, and are trained too."""

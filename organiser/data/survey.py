@@ -32,7 +32,7 @@ from .selecting.selection import Adjust, check_all_used, local_candidates, selec
 EXACT_BYTES = 1 << 22
 """Up to this size a data set is tokenised completely to count its tokens. Of a larger one, a sample is tokenised."""
 READ_BYTES = 1 << 23
-"""Beyond so many bytes of plain text, only that sample is read. Preparing it has counted the rest."""
+"""Beyond so many bytes, only that sample is read of plain text, and nothing of examples."""
 SAMPLED_PIECES = 4
 SAMPLE_CHARACTERS = 4096
 """Characters of one document that go into the sample."""
@@ -80,8 +80,6 @@ class Survey:
     """How many conversations of local files begin with each role."""
     trains_all: bool = False
     """Whether all that is taken from the training data for validation is trained too."""
-    held_out_text: int = 0
-    """The tokens that are held out of anything but examples."""
 
     @property
     def is_plain_text(self) -> bool:
@@ -228,7 +226,12 @@ def _add_shards(survey: Survey, config: DataConfig, tokenizer: Tokenizer | None,
     done = 0
     for members, is_held in group(files, train_files, size, sizes=sizes):
         content_size = sum(sizes[member.piece.digest] for member in members)
-        if counted and done > READ_BYTES and not survey.overlap and all(map(_is_plain_text, members)):
+        is_skimmed = counted and done > READ_BYTES and not survey.overlap
+        if is_skimmed and all(is_examples(member.file.column) for member in members):
+            characters = content_size
+            tokens = characters // CHARACTERS_PER_TOKEN
+            survey.example_shards.append(len(survey.index.shards))
+        elif is_skimmed and all(map(_is_plain_text, members)):
             pieces = [counted[member.piece.digest] for member in members]
             sample = _sample_of(members, paths, config, content_size // stride)
             tokens = _estimated_tokens(pieces, sample, tokenizer, encoder)
@@ -245,7 +248,8 @@ def _add_shards(survey: Survey, config: DataConfig, tokenizer: Tokenizer | None,
         parts = characters // size if characters > 3 * size else 1
         survey.index.shards.append(Shard(len(members), tokens, parts, is_held))
         done += content_size
-        on_progress(done, total)
+        if not counted:  # Otherwise preparing was the reading.
+            on_progress(done, total)
     if encoder is not None:
         survey.report.spell(encoder.report.spelled, encoder.report.unknown)
     if repeats:

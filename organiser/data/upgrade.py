@@ -131,7 +131,8 @@ def _pinned_again(
 
         def pin(config: DataConfig) -> DataConfig:
             survey = _survey_stored(stored, paths, config, tokenizer)
-            complete_survey(survey, config, tokenizer, model.context)
+            as_stored = config.model_copy(update={"hold_out": config.hold_out is not False})  # Even of small data.
+            complete_survey(survey, as_stored, tokenizer, model.context)
             return pin_survey(survey, config)
 
         _, pinned = with_needed_template(unpinned, pin)

@@ -25,8 +25,6 @@ class Examples:
         longest: The tokens of the longest.
         context: The tokens of a sequence.
         fill: The share of the sequences that is not padding.
-        held_out: The further examples that are taken from the training data for validation.
-        held_out_text: The tokens that are taken from plain text for the same purpose.
         system_share: The share of the conversations that have their own system prompt.
         is_text: Whether this is a source of a mixture that has only plain text.
         text_share: The share of the sequences that are plain text.
@@ -38,11 +36,9 @@ class Examples:
     longest: int
     context: int
     fill: float = 1.0
-    held_out: int = 0
     is_text: bool = False
     sources: Sequence[tuple[float, Examples]] = ()
     system_share: float = 0.0
-    held_out_text: int = 0
     text_share: float = 0.0
 
     @classmethod
@@ -85,7 +81,7 @@ class Examples:
         return cls(count, sequences, tally.longest, context)
 
     def _with_totals(self, survey: Survey) -> Examples:
-        return replace(self, system_share=survey.system_share(), held_out_text=survey.held_out_text)
+        return replace(self, system_share=survey.system_share())
 
     @classmethod
     def _counted(cls, tally: Tally, shards: Sequence[Shard], context: int) -> Examples:
@@ -93,9 +89,8 @@ class Examples:
         windows = text // context
         count = max(tally.examples - tally.held_out_examples, tally.sequences) + windows
         sequences = tally.sequences + windows
-        held_out = 0 if any(shard.is_validation for shard in shards) else tally.held_out_examples
         sequences = max(sequences, 1)
-        return cls(max(count, 1), sequences, tally.longest, context, held_out=held_out, text_share=windows / sequences)
+        return cls(max(count, 1), sequences, tally.longest, context, text_share=windows / sequences)
 
     @classmethod
     def _mixed(cls, sources: Sequence[tuple[float, Examples]]) -> Examples:
@@ -107,7 +102,6 @@ class Examples:
             sequences=round(sequences),
             longest=max(source.longest for _, source in sources),
             context=sources[0][1].context,
-            held_out=sum(source.held_out for _, source in sources if source.count <= scaling.NARROW_EXAMPLES),
             sources=sources,
             text_share=sum(share for share, source in sources if source.is_text),
         )

@@ -109,8 +109,6 @@ def with_data_fields(manifest: Manifest, draft: Draft, survey: Survey | None) ->
     manifest, notes = _with_rehearsal(manifest, draft, examples)
     if manifest.data.get("chat_template") == plain_template.TEXT and "data.chat_template" not in draft.values:
         notes.add(Notes.caution(PLAIN_NOTE))
-    if examples is not None and not scaling.is_pretraining(manifest.model):
-        notes.add(Notes.caution(*held_out_lines(examples, draft)))
     tables = Tables.of(manifest.model_dump())
     notes.add(teaching.system_prompt_notes(tables.data, survey))
     tokenizer = spec_of(tables.model).tokenizer_folder()
@@ -136,17 +134,6 @@ def with_rehearsal_rate(manifest: Manifest, draft: Draft, peers: int | None) -> 
     peers = manifest.round.nodes or peers or manifest.round.quorum
     values = recipe(ModelShape.from_manifest(manifest), sized, tokens, peers)
     return manifest.replace(inner={"adamw_lr": values["inner.adamw_lr"]})
-
-
-def held_out_lines(examples: Examples, draft: Draft) -> list[str]:
-    """Say what small data loses to validation. It may have only one row for each fact."""
-    is_small = examples.count <= scaling.NARROW_EXAMPLES or bool(examples.sources)
-    if not (examples.held_out and is_small):
-        return []
-    line = f"held out and never trained: {several(examples.held_out, 'row')}"
-    if examples.held_out_text:
-        line += f", and about {examples.held_out_text:,} tokens of the documents"
-    return [f"{line}; --set data.hold_out=false trains on all"]
 
 
 def padding_warnings(tokens: int | None, fill: float) -> list[str]:

@@ -342,8 +342,6 @@ def make_plan(request: PlanRequest) -> Plan:
         prediction = predict(replace(prediction.job, rehearsal=Rehearsal()), prediction.settings)
     if request.output is None:  # A draft says this itself, and knows the model's weights too.
         data_lines = list(rehearsal.notes.lines)
-        if request.is_tuned and data.examples is not None:
-            data_lines += fine_tuning.held_out_lines(data.examples, draft)
         budget_lines += data_lines
         cautions += data_lines
     data_warnings = [*data.warnings, *rehearsal.notes.warnings]

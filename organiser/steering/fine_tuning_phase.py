@@ -99,7 +99,6 @@ def fine_tune(
     if peers < expected:
         notes.lines.append(f"the data is too small for more than {peers} nodes; round.nodes={expected} plans for all")
     notes.warnings = notes.warnings or fine_tuning.length_warnings(steps)
-    notes.warnings += fine_tuning.held_out_lines(examples, sized)
     return settings, notes
 
 

@@ -169,8 +169,7 @@ def _count(sample: Sample, encoder: Encoder, layout: Layout, survey: Survey) -> 
         counts.update({text: round(times * sample.weight) for text, times in counts.items()})
     survey.report.add(report)
     survey.sampled += len(sample.chunks)
-    scaled = {name: round(value * sample.weight / copies) for name, value in msgspec.structs.asdict(tally).items()}
-    return Tally(**scaled | {"longest": tally.longest})
+    return tally.scaled(sample.weight / copies)
 
 
 def _hold_out(tally: Tally, val_tokens: int) -> None:

@@ -15,6 +15,7 @@ from atoll.node.data.cache import disk_errors, write_atomically
 from atoll.node.data.formats.columns import is_examples
 from atoll.node.data.formats.documents import find_columns, format_of
 from atoll.node.data.formats.streams import Source, stamp_of
+from atoll.node.data.progress import named_step
 from atoll.node.hub.access import cache_home
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
@@ -173,7 +174,8 @@ def _convert_all(selection: Selection, kinds: dict[str, Kind], config: DataConfi
         if file.name not in kinds:
             files.append(file)
             continue
-        on_progress(done, total)
+        with named_step("converting the files"):
+            on_progress(done, total)
         done += file.size
         try:
             conversion = convert(_path(file), kinds[file.name])

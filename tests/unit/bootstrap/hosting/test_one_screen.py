@@ -135,7 +135,7 @@ def test_a_small_fine_tune_fits_a_screen_and_gets_no_useless_advice(say):
     assert sum(math.ceil(len(row) / 80) for row in rows) <= 24, hosted
     assert "too small for enough nodes" in hosted
     assert "rehearsal: 10%" in hosted
-    assert "held out and never trained" in hosted
+    assert "so all is trained" in hosted
     assert "--nodes 4" not in hosted
     printed = say(f"plan {options} --json")
     assert "loading transformers" in printed

@@ -24,8 +24,6 @@ from atoll.node.models.data_config import DataConfig
 from atoll.node.sizing.shape import ModelShape
 from atoll.organiser.data.pinning import sharded_table, survey_of
 from atoll.organiser.drafts.draft import Draft
-from atoll.organiser.drafts.examples import Examples
-from atoll.organiser.drafts.fine_tuning import held_out_lines
 from atoll.organiser.planning.given_settings import with_data
 from atoll.protocol.base.errors import DataError
 from tests.support.mock_hub import NAME
@@ -80,7 +78,7 @@ def in_a_folder(monkeypatch, tmp_path):
 
 
 def config_of(path="data", **fields):
-    return DataConfig(**sharded_table(path) | {"packing": "best-fit"} | fields)
+    return DataConfig(**sharded_table(path) | {"packing": "best-fit", "hold_out": True} | fields)
 
 
 def sides(config, tmp_path):
@@ -231,7 +229,10 @@ def test_many_files_with_one_example_each_are_split_like_a_table(tmp_path, capsy
     untrained = {name for name, share in trained_shares(chats, trained).items() if not share}
     assert 12 <= len(untrained) <= 15
     assert {name for name, share in trained_shares(chats, held).items() if share} == untrained
-    assert run(["data", "show", "data", "--tokenizer", "bytes", "--context", "256", "--json"]) == 0
+    assert (
+        run(["data", "show", "data", "--tokenizer", "bytes", "--context=256", "--set=data.hold_out=true", "--json"])
+        == 0
+    )
     shown = json.loads(capsys.readouterr().out)
     assert {file["name"] for file in shown["files"] if file["split"] == "validation"} == untrained
     assert {TOO_SMALL, NO_SCORED_EXAMPLE}.isdisjoint(shown["warnings"])
@@ -246,12 +247,14 @@ def test_a_validation_set_without_any_of_the_examples_is_warned_of(tmp_path, cou
     assert bool(survey.tally.held_out_examples) != warns
 
 
-def test_the_held_out_text_is_stated_beside_the_rows(tmp_path):
-    put(tmp_path / "data", texts("chapter", 4, 1000) | {"faq.jsonl": questions(40)})
-    survey = survey_of(config_of(), BYTES, CONTEXT)
-    excerpts = sum(stop - start for stretches in survey.index.excerpts.values() for start, stop in stretches)
-    (line,) = held_out_lines(Examples.of(survey), Draft())
-    assert f"{len(survey.index.held_out)} rows, and about {excerpts:,} tokens of the documents" in line
+@pytest.mark.parametrize("has_examples", [True, False])
+@pytest.mark.parametrize(("rows", "is_small"), [(40, True), (1000, True), (1001, False)])
+def test_every_row_of_small_data_is_trained_by_default(tmp_path, has_examples, rows, is_small):
+    content = questions(rows) if has_examples else jsonl({"text": prose(9)} for _ in range(rows)).decode()
+    put(tmp_path / "data", {"facts.jsonl": content})
+    trained, _ = sides(config_of(hold_out=None), tmp_path)
+    assert (trained_shares({"facts.jsonl": content}, trained) == {"facts.jsonl": 1}) == is_small
+    assert (TOO_SMALL in survey_of(config_of(hold_out=None), BYTES, CONTEXT).warnings) == is_small
 
 
 def test_an_index_with_disordered_excerpts_is_refused(tmp_path):

@@ -256,17 +256,16 @@ def epoch_rows(manifest):
 
 
 @pytest.mark.slow
-def test_the_held_out_rows_are_counted_and_can_be_trained(make):
-    _, said = make(SINGLE)
+def test_all_rows_are_trained_unless_some_are_to_be_held_out(make):
+    make(f"{SINGLE} --set data.hold_out=true")
     trained, held_out = epoch_rows(read_draft("run.toml", digest=False))
     assert len(trained) + len(held_out) == 72
-    assert f"held out and never trained: {len(held_out)} rows; --set data.hold_out=false" in said
 
-    _, said = make(f"{SINGLE} --set data.hold_out=false")
+    _, said = make(SINGLE)
     manifest = read_draft("run.toml", digest=False)
-    everything, scored = epoch_rows(manifest)
-    assert (sorted(everything), scored) == (sorted(trained + held_out), held_out)
-    assert "never trained" not in said
+    everything, _ = epoch_rows(manifest)
+    assert sorted(everything) == sorted(trained + held_out)
+    assert "all is trained" in said
     real_tokens = sum(map(len, everything))
     assert manifest.data["fill"] * epoch_of(manifest).tokens == pytest.approx(real_tokens, rel=0.001)
     assert f"epochs: about 10, of {real_tokens:,} tokens each" in said
