@@ -44,6 +44,9 @@ def open_index(
             return index, None
         return index, locate_copy(parse_index(content), roots, progress_watcher())
     own = compute_index(config, tokenizer, context)
+    if config.source != "private" and config.files not in (None, own.index.digest()) and config.hold_out is None:
+        # A stored run may hold out rows of small data without saying so.
+        own = compute_index(config.model_copy(update={"hold_out": True}), tokenizer, context)
     index, paths, warnings = own.index, own.paths, own.warnings
     warn(warnings)
     if config.source != "private" and config.files not in (None, index.digest()):
@@ -59,4 +62,6 @@ def compute_index(config: DataConfig, tokenizer: Tokenizer | None = None, contex
     """Prepare and index the data here: a node's private data, or data whose index no peer serves."""
     from atoll.organiser.data.own_index import own_index
 
+    if config.source == "private" and config.hold_out is None:  # The manifest cannot say which nodes have little data.
+        config = config.model_copy(update={"hold_out": True})
     return own_index(config, tokenizer, context)

@@ -1,8 +1,8 @@
 """The warnings for data that can spare nothing for validation."""
 
 TOO_SMALL = (
-    "the data is too small or repetitive to hold any out, so all is trained, and the validation loss says nothing "
-    "about new data; give some with --val-data"
+    "the data is too small or repetitive to spare a validation set, so all is trained, and its loss says nothing about "
+    "new data; give one with --val-data"
 )
 NO_SCORED_EXAMPLE = (
     "the files with examples are too short or too repetitive to spare one, so the validation loss measures only the "

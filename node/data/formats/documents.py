@@ -19,7 +19,7 @@ from atoll.protocol.base.printable import printable
 
 from .answers import as_instruction, choose_with_answers, may_hide_answers
 from .columns import KNOWN, PREPARED, NoTextColumn, cells_of, choose_columns, is_examples
-from .conversations import is_empty, is_turns
+from .conversations import are_plain, is_empty, is_turns
 from .examples import MAX_ID, Example, example_of, list_unused
 from .literals import count_spelled
 from .nested import unnested
@@ -196,6 +196,16 @@ def _prepared_example(row: Any) -> Example | None:
     return example if example != Example() and has_turns and has_ids else None
 
 
+def _plain_conversation(row: Any) -> Example | None:
+    """Return the example in a row that has only plain turns, as most have. The general path is much slower."""
+    turns: Any = row.get("messages") if type(row) is dict and len(row) == 1 else None
+    if not are_plain(turns):
+        return None
+    if any(turn["content"].isspace() or _is_undecodable(turn["content"]) for turn in turns):
+        return None
+    return Example([{"role": turn["role"], "content": turn["content"]} for turn in turns])
+
+
 def _why_unsupported(cells: dict[str, Any], roles: dict[str, str]) -> str:
     first = next(_examples_in(cells, roles, Report()))
     return str(first) if isinstance(first, Unsupported) else ""
@@ -265,7 +275,7 @@ def _normalised(rows: Iterable[Any], roles: dict[str, str], config: DataConfig, 
     named = parse_columns(config.columns) if config.columns else {}
     for row in rows:
         try:
-            yield normalised(row, named, report)
+            yield row if isinstance(row, Example) else normalised(row, named, report)
         except LeftOut as reason:
             report.drop(str(reason))
             if isinstance(row, dict):
@@ -341,8 +351,14 @@ class Reader:
     def _examples(self, source: Source, roles: dict[str, str]) -> Iterator[Chunk]:
         is_json = source.is_original and format_of(source.name) == "json"
         answer = roles.get("output", roles.get("completion", ""))
-        for row in _normalised(_table_rows(source, self._config), roles, self._config, self.report):
-            if isinstance(row, dict) or (isinstance(row, list) and is_turns(row)):
+        rows: Iterable[Any] = _table_rows(source, self._config)
+        if roles == {"messages": "messages"} and not self._config.columns:
+            rows = (_plain_conversation(row) or row for row in rows)
+        for row in _normalised(rows, roles, self._config, self.report):
+            if isinstance(row, Example):
+                self.report.see_system_prompt(row.system_prompt)
+                yield Chunk(example=row)
+            elif isinstance(row, dict) or (isinstance(row, list) and is_turns(row)):
                 cells = cells_of(row) if isinstance(row, dict) else {"messages": row}
                 if is_json and isinstance(cells.get(answer), bool):
                     cells[answer] = "true" if cells[answer] else "false"

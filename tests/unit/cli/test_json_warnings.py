@@ -35,7 +35,8 @@ def test_warnings_outlast_an_exec_and_are_listed_once():
 
 
 def test_data_show_prints_no_held_out_row_as_trained(rows, capsys):
-    assert run(["data", "show", rows, "--tokenizer=bytes", "--context=128", "--examples=200", "--json"]) == 0
+    options = ["--tokenizer=bytes", "--context=128", "--examples=200", "--set=data.hold_out=true", "--json"]
+    assert run(["data", "show", rows, *options]) == 0
     found = json.loads(capsys.readouterr().out)
     assert sum(sum(example["trained"]) for example in found["examples"]) == found["trained_tokens"]
     assert len(found["examples"]) < 100

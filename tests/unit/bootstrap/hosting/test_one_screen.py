@@ -31,11 +31,13 @@ RUNS = {
     "date": "--data corpus --days 14 --nodes 12 --admit ticket --expected-hours 18-23",
 }
 
+PROGRESS = ("converting the files", "reading the data", "counting the tokens")
+
 
 def check_screen(text, most_lines=24):
     text = text.replace(f"{Path.cwd()}/server", "/home/ada/.local/state/atoll/host")
     text = text.replace(str(Path.cwd()), "/home/ada")
-    lines = [line for line in text.splitlines() if not line.startswith("reading the data")]  # A terminal erases these.
+    lines = [line for line in text.splitlines() if not line.startswith(PROGRESS)]  # A terminal erases these.
     assert len(lines) <= most_lines, text
     assert sum(math.ceil(len(line) / 100) or 1 for line in lines) <= 24, text
     assert not JARGON.search(re.sub(r"\d+ heads", "", text))  # Those are attention heads.
@@ -131,7 +133,7 @@ def test_a_small_fine_tune_fits_a_screen_and_gets_no_useless_advice(say):
     Path("facts.jsonl").write_text("\n".join(rows))
     options = "--model model --lora 2 --data facts.jsonl --nodes 8"
     hosted = check_commands(say, options)
-    rows = [line for line in hosted.replace(str(Path.cwd()), "").splitlines() if "reading the data" not in line]
+    rows = [line for line in hosted.replace(str(Path.cwd()), "").splitlines() if not line.startswith(PROGRESS)]
     assert sum(math.ceil(len(row) / 80) for row in rows) <= 24, hosted
     assert "too small for enough nodes" in hosted
     assert "rehearsal: 10%" in hosted

@@ -45,7 +45,7 @@ def words(count, copies=1, seed=0):
 
 
 def config_of(path, **fields):
-    return DataConfig(**sharded_table(path) | {"packing": "best-fit"} | fields)
+    return DataConfig(**sharded_table(path) | {"packing": "best-fit", "hold_out": True} | fields)
 
 
 def sides(config, folder, candidates):
@@ -161,5 +161,5 @@ def test_repeated_lines_of_one_text_are_warned_of_unless_there_is_validation_dat
 @pytest.mark.parametrize(("different", "warns"), [(3, True), (40, False)])
 def test_a_held_out_row_that_is_much_of_the_data_is_warned_of(tmp_path, capsys, different, warns):
     put(tmp_path, {"a.jsonl": jsonl(map(KINDS["examples"], words(different, copies=24)))})
-    assert run(["data", "show", "a.jsonl"]) == 0
+    assert run(["data", "show", "a.jsonl", "--set", "data.hold_out=true"]) == 0
     assert ("to spare a validation set" in "".join(capsys.readouterr())) == warns

@@ -43,7 +43,9 @@ def texts(some):
 
 
 def config_of(path, **fields):
-    return DataConfig(**sharded_table(path), **{"packing": "best-fit", "val_tokens": VAL_TOKENS} | fields)
+    return DataConfig(
+        **sharded_table(path), **{"packing": "best-fit", "val_tokens": VAL_TOKENS, "hold_out": True} | fields
+    )
 
 
 def samples_of(config, folder, estimate=None):

@@ -4,14 +4,17 @@ import errno
 import json
 import os
 import time
+from pathlib import Path
 
 import numpy as np
 import pytest
 
 from atoll.node.data import index
 from atoll.node.data.cache import ABANDONED_AFTER, disk_errors
+from atoll.node.data.formats import conversations, documents, shapes
 from atoll.node.data.formats.documents import Reader, find_columns
 from atoll.node.data.formats.streams import Source
+from atoll.node.data.indexing import open_index
 from atoll.node.data.progress import progress_step, watching_progress
 from atoll.node.data.tokens import plain_template
 from atoll.node.data.tokens.tokenizer import ByteTokenizer
@@ -162,6 +165,28 @@ def test_many_examples_are_read_once_and_estimated_from_like_shards(data, monkey
     for guess, right in zip(estimated.index.shards, exact.index.shards, strict=True):
         assert right.sequences[0] <= guess.sequences[0] <= 1.1 * right.sequences[0] + 1
     assert estimated.tally.tokens == pytest.approx(exact.tally.tokens, rel=0.03)
+
+
+def test_a_node_finds_the_index_of_a_stored_run_that_holds_out_rows_of_small_data(data):
+    stored = survey_of(data({"a.jsonl": jsonl()}, hold_out=True), ByteTokenizer(), 64).index
+    assert not stored.too_small
+    assert open_index(data({}, files=stored.digest()), ByteTokenizer(), context=64)[0] == stored
+
+
+@pytest.mark.parametrize("content", ["At six.", " ", "", None, "\ud800", ["At six."]])
+@pytest.mark.parametrize("role", ["assistant", "system", "gpt"])
+def test_the_shortcut_for_plain_conversations_changes_no_example(data, monkeypatch, role, content):
+    turns = [{"content": content, "role": role}, {"role": "user", "content": "When?"}, *json.loads(CHAT)[1:]]
+    source = Source("a.jsonl", Path(data({"a.jsonl": jsonl([{"messages": turns}])}).path, "a.jsonl"))
+
+    def read():
+        reader = Reader(DataConfig(source="files"))
+        return repr(list(reader.read(source, "messages=messages"))), reader.report
+
+    with_shortcut = read()
+    for module in (conversations, documents, shapes):
+        monkeypatch.setattr(module, "are_plain", lambda value: False)
+    assert read() == with_shortcut
 
 
 def test_a_partial_copy_has_no_name_that_could_outlast_its_process(tmp_path):

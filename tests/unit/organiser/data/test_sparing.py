@@ -229,10 +229,8 @@ def test_many_files_with_one_example_each_are_split_like_a_table(tmp_path, capsy
     untrained = {name for name, share in trained_shares(chats, trained).items() if not share}
     assert 12 <= len(untrained) <= 15
     assert {name for name, share in trained_shares(chats, held).items() if share} == untrained
-    assert (
-        run(["data", "show", "data", "--tokenizer", "bytes", "--context=256", "--set=data.hold_out=true", "--json"])
-        == 0
-    )
+    options = ["--tokenizer", "bytes", "--context", "256", "--set", "data.hold_out=true", "--json"]
+    assert run(["data", "show", "data", *options]) == 0
     shown = json.loads(capsys.readouterr().out)
     assert {file["name"] for file in shown["files"] if file["split"] == "validation"} == untrained
     assert {TOO_SMALL, NO_SCORED_EXAMPLE}.isdisjoint(shown["warnings"])
@@ -253,7 +251,8 @@ def test_every_row_of_small_data_is_trained_by_default(tmp_path, has_examples, r
     content = questions(rows) if has_examples else jsonl({"text": prose(9)} for _ in range(rows)).decode()
     put(tmp_path / "data", {"facts.jsonl": content})
     trained, _ = sides(config_of(hold_out=None), tmp_path)
-    assert (trained_shares({"facts.jsonl": content}, trained) == {"facts.jsonl": 1}) == is_small
+    untrained = [row for row in content.splitlines() if trained.isdisjoint(WORD.findall(row))]
+    assert bool(untrained) != is_small
     assert (TOO_SMALL in survey_of(config_of(hold_out=None), BYTES, CONTEXT).warnings) == is_small
 
 
