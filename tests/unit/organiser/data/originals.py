@@ -17,7 +17,7 @@ FAQ = [["question", "answer"], ["When is high water?", "At six."], ["And low wat
 
 
 def survey(path, **fields):
-    return survey_of(config(path=str(path), **fields), None)
+    return survey_of(config(path=str(path), **{"hold_out": True} | fields), None)
 
 
 def workbook(**sheets):
