@@ -18,7 +18,7 @@ from atoll.node.data.formats.overlap import Overlap
 from atoll.node.data.formats.report import Report
 from atoll.node.data.formats.streams import Source
 from atoll.node.data.index import Index, Member, Shard
-from atoll.node.data.losses import NO_SCORED_EXAMPLE, TOO_SMALL
+from atoll.node.data.losses import FEW_ROWS_TRAINED, NO_SCORED_EXAMPLE, TOO_SMALL
 from atoll.node.data.schedule import HELD_OUT_SHARE, Part, Schedule
 from atoll.node.data.sequences import Tally
 from atoll.node.data.shards import ShardTokenizer
@@ -123,7 +123,7 @@ def _record_choice(survey: Survey, config: DataConfig, sparing: Sparing, index: 
     """Put into ``survey`` what the choice in ``index`` costs, and warn of a validation set that says little."""
     warnings = dict.fromkeys(sparing.without_scored_examples(index), NO_SCORED_EXAMPLE)
     if config.hold_out is not False:
-        warnings |= dict.fromkeys(index.too_small, TOO_SMALL)
+        warnings |= dict.fromkeys(index.too_small, FEW_ROWS_TRAINED) | dict.fromkeys(sparing.unusable, TOO_SMALL)
         survey.selection.held_out = {survey.selection.files[number].name for number in sparing.held_out_files(index)}
     for source, warning in warnings.items():
         survey.warnings.append(f"{printable(index.sources[source])}: {warning}" if index.sources else warning)

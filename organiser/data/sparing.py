@@ -56,6 +56,8 @@ class Sparing:
         """The part and the digest of each file that counts as a row, by its number."""
         self._examples: set[str] = set()
         self._lengths: Counter[int] = Counter()
+        self.unusable: list[int] = []
+        """The sources that can spare nothing, once :meth:`index` has been called."""
         self._rows: dict[Part, float] = {}
         """The rows in each part that was read, counting its plain text."""
         self._schedules: dict[int, Schedule] = {}
@@ -73,10 +75,11 @@ class Sparing:
         """Return the index with the choice. ``hold_out`` is the field of ``[data]``, where None spares small data."""
         self._return_excess()
         trains_all = hold_out is False
+        self.unusable = [source for source, schedule in self._schedules.items() if not self._is_usable(schedule)]
         too_small = [
             source
             for source, schedule in self._schedules.items()
-            if not self._is_usable(schedule) or (hold_out is None and self._has_few_rows(source, schedule))
+            if source in self.unusable or (hold_out is None and self._has_few_rows(source, schedule))
         ]
         for source in too_small:
             schedule = self._schedules[source]

@@ -42,7 +42,8 @@ def write_sums(file, first=0, answer=str):
 
 def outdated(data, retired=FOURTH_READER):
     """Return a manifest of protocol 10 whose data today's reader has pinned."""
-    tables = complete({"name": "old", "model": MODEL, "data": data}, digest=False)
+    tables = complete({"name": "old", "model": MODEL, "data": data | {"hold_out": True}}, digest=False)
+    del tables["data"]["hold_out"]  # The releases held out rows of small data by default.
     return Manifest.from_dict(tables | {"protocol": 10, "data": tables["data"] | retired})
 
 

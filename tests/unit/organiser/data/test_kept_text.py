@@ -40,7 +40,7 @@ def own_cache(tmp_path, monkeypatch):
 
 @pytest.fixture
 def data(tmp_path):
-    return lambda files, **fields: DataConfig(source="files", path=str(put(tmp_path / "data", files)), **fields)
+    return lambda content, **fields: DataConfig(source="files", path=str(put(tmp_path / "data", content)), **fields)
 
 
 def trained_names(config):

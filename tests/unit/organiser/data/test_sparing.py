@@ -15,7 +15,7 @@ from atoll.node.data.cache import ShardCache
 from atoll.node.data.corpus import load
 from atoll.node.data.index import Index
 from atoll.node.data.indexing import open_index
-from atoll.node.data.losses import NO_SCORED_EXAMPLE, TOO_SMALL
+from atoll.node.data.losses import FEW_ROWS_TRAINED, NO_SCORED_EXAMPLE, TOO_SMALL
 from atoll.node.data.pinned import recipe_of
 from atoll.node.data.samples import ArraySamples
 from atoll.node.data.shards import ShardSamples, ShardTokenizer, schedule_for
@@ -253,7 +253,7 @@ def test_every_row_of_small_data_is_trained_by_default(tmp_path, has_examples, r
     trained, _ = sides(config_of(hold_out=None), tmp_path)
     untrained = [row for row in content.splitlines() if trained.isdisjoint(WORD.findall(row))]
     assert bool(untrained) != is_small
-    assert (TOO_SMALL in survey_of(config_of(hold_out=None), BYTES, CONTEXT).warnings) == is_small
+    assert (FEW_ROWS_TRAINED in survey_of(config_of(hold_out=None), BYTES, CONTEXT).warnings) == is_small
 
 
 def test_an_index_with_disordered_excerpts_is_refused(tmp_path):
