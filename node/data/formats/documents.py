@@ -4,6 +4,7 @@ Tables are read through :mod:`.columns` and :mod:`.examples`.
 """
 
 import contextlib
+import functools
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
@@ -18,13 +19,13 @@ from atoll.protocol.base.printable import printable
 
 from .answers import as_instruction, choose_with_answers, may_hide_answers
 from .columns import KNOWN, PREPARED, NoTextColumn, cells_of, choose_columns, is_examples
-from .conversations import is_empty, is_turns
+from .conversations import are_plain, is_empty, is_turns
 from .examples import MAX_ID, Example, example_of, list_unused
 from .literals import count_spelled
 from .nested import unnested
 from .report import LeftOut, Report, Unsupported
 from .rows import BROKEN, Rows, arrow_rows, column_key, csv_rows, json_rows
-from .shapes import has_one_turn_each, normalised, rows_of
+from .shapes import ColumnKinds, has_one_turn_each, normalised, rows_of
 from .streams import UNDECODABLE, Source, open_text, plain_name
 from .token_files import read_tokens, width_of
 
@@ -195,6 +196,16 @@ def _prepared_example(row: Any) -> Example | None:
     return example if example != Example() and has_turns and has_ids else None
 
 
+def _plain_conversation(row: Any) -> Example | None:
+    """Return the example in a row that has only plain turns, as most have. The general path is much slower."""
+    turns: Any = row.get("messages") if type(row) is dict and len(row) == 1 else None
+    if not are_plain(turns):
+        return None
+    if any(turn["content"].isspace() or _is_undecodable(turn["content"]) for turn in turns):
+        return None
+    return Example([{"role": turn["role"], "content": turn["content"]} for turn in turns])
+
+
 def _why_unsupported(cells: dict[str, Any], roles: dict[str, str]) -> str:
     first = next(_examples_in(cells, roles, Report()))
     return str(first) if isinstance(first, Unsupported) else ""
@@ -225,7 +236,24 @@ def _keys(column: str) -> list[str]:
 
 
 def _table_rows(source: Source, config: DataConfig) -> Rows:
-    """Yield the rows of a table with all their columns."""
+    """Yield the rows of a table with all their columns. Those of an original have one kind of cell in a column."""
+    if not source.is_original:
+        return _stored_rows(source, config)
+
+    @functools.cache
+    def first_rows() -> list[Any]:
+        with contextlib.closing(_stored_rows(source._replace(takes_row=None), config)) as rows:
+            return list(itertools.islice(rows, SAMPLE_ROWS))
+
+    def marked_rows() -> Rows:
+        kinds = ColumnKinds(parse_columns(config.columns) if config.columns else {}, first_rows)
+        with contextlib.closing(_stored_rows(source, config)) as rows:
+            yield from map(kinds.marked, rows)
+
+    return marked_rows()
+
+
+def _stored_rows(source: Source, config: DataConfig) -> Rows:
     kind = format_of(source.name)
     if kind == "csv":
         rows = csv_rows(source, _wanted(config))
@@ -247,7 +275,7 @@ def _normalised(rows: Iterable[Any], roles: dict[str, str], config: DataConfig, 
     named = parse_columns(config.columns) if config.columns else {}
     for row in rows:
         try:
-            yield normalised(row, named, report)
+            yield row if isinstance(row, Example) else normalised(row, named, report)
         except LeftOut as reason:
             report.drop(str(reason))
             if isinstance(row, dict):
@@ -321,9 +349,19 @@ class Reader:
             yield Chunk(example=example)
 
     def _examples(self, source: Source, roles: dict[str, str]) -> Iterator[Chunk]:
-        for row in _normalised(_table_rows(source, self._config), roles, self._config, self.report):
-            if isinstance(row, dict) or (isinstance(row, list) and is_turns(row)):
+        is_json = source.is_original and format_of(source.name) == "json"
+        answer = roles.get("output", roles.get("completion", ""))
+        rows: Iterable[Any] = _table_rows(source, self._config)
+        if roles == {"messages": "messages"} and not self._config.columns:
+            rows = (_plain_conversation(row) or row for row in rows)
+        for row in _normalised(rows, roles, self._config, self.report):
+            if isinstance(row, Example):
+                self.report.see_system_prompt(row.system_prompt)
+                yield Chunk(example=row)
+            elif isinstance(row, dict) or (isinstance(row, list) and is_turns(row)):
                 cells = cells_of(row) if isinstance(row, dict) else {"messages": row}
+                if is_json and isinstance(cells.get(answer), bool):
+                    cells[answer] = "true" if cells[answer] else "false"
                 for example in _examples_in(cells, roles, self.report):
                     if isinstance(example, LeftOut):
                         self.report.drop(str(example))
