@@ -203,6 +203,8 @@ def _print_first(document: str) -> None:
 
 
 def _print_files(survey: Survey, saved: dict[str, Path]) -> None:
+    from atoll.organiser.data.preparation.saving import masked_places
+
     files, skipped = survey.selection.files, survey.selection.skipped
     for file in files[:LISTED]:
         details = [human_bytes(file.size)]
@@ -214,6 +216,12 @@ def _print_files(survey: Survey, saved: dict[str, Path]) -> None:
         typer.echo(printable(f"{'skipped':<11}{name}: {reason}"))
     if more := max(len(files) - LISTED, 0) + max(len(skipped) - LISTED, 0):
         typer.echo(f"… and {several(more, 'more file')}, which --json lists")
+    places = (f"{file.name}: {place}" for file in files for place in masked_places(file.prepared))
+    for number, place in enumerate(places):
+        if number == LISTED:
+            typer.echo("… and more masked places, which --json lists")
+            break
+        typer.echo(printable(f"{'masked':<11}{place}"))
 
 
 def _print_saved(survey: Survey, count: int, folder: Path) -> None:
@@ -271,6 +279,7 @@ def reporting() -> Iterator[list[Survey]]:
 
 def _as_json(survey: Survey, saved: dict[str, Path]) -> dict[str, Any]:
     from atoll.node.data.formats.documents import format_of
+    from atoll.organiser.data.preparation.saving import masked_places
 
     files = [
         {
@@ -283,6 +292,7 @@ def _as_json(survey: Survey, saved: dict[str, Path]) -> dict[str, Any]:
             "broken_rows": survey.broken.get(file.name, 0),
             "converted_from": file.original and str(file.original),
             "losses": list(file.losses),
+            "masked": list(masked_places(file.prepared)),
             "saved_as": str(saved[file.name]) if file.name in saved else None,
         }
         for file in survey.selection.files

@@ -192,7 +192,7 @@ def test_an_own_model_is_signed_without_its_folder(model):
 
 def change_data(log, monkeypatch, *words, data=None):
     """Sign the next phase at outer step 1, and return its proposal."""
-    monkeypatch.setattr(live_run, "check_sharing", AsyncMock(return_value=[]))
+    monkeypatch.setattr("atoll.organiser.steering.proposer.check_sharing", AsyncMock(return_value=[]))
     owner, chain = load_identity(Path("key")), log.newest.manifest
     client = Mock(wall=lambda: 0.0, outlook=AsyncMock(return_value=None))
     client.transport.wall = client.wall

@@ -101,7 +101,7 @@ def test_a_prepared_file_gives_the_chunks_of_its_original_also_as_the_data_of_an
 ODD_ROWS = [{"id": 1, "url": "", "text": text} for text in (None, "", " \n", "['a', 'b']", f"Take {TOKEN}", "C:\\a\\b")]
 CORPUS = [*ROWS, *ODD_ROWS, *ROWS]
 CORPORA = {
-    "a.jsonl": jsonl(CORPUS) + b'{"text": \n{"Text": "late"}\n{"text": "\xff"}\n"bare"\n' + jsonl(),
+    "a.jsonl": jsonl(CORPUS) + b'{"text": \n{"Text": "late"}\n{"text": "\xc3\xa9\xff"}\n"bare"\n' + jsonl(),
     "a.jsonl.gz": gzip.compress(jsonl(CORPUS)),
     "a.parquet": parquet(CORPUS),
     "a.txt": f"{TEXT * 30}Take {TOKEN}\n{'ü' * 3000}",
