@@ -11,8 +11,10 @@ import torch
 from atoll.protocol.base.errors import UsageError
 
 from . import seeding
+from .joining import join
+from .notices import Change
 from .rate_curve import RateCurve
-from .run import Change, Run, join
+from .run import Run
 from .schedule import FollowingSchedule, Schedule
 
 

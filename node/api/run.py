@@ -1,23 +1,17 @@
-""":func:`join` and :class:`Run`, with which a user's training loop takes part in a run."""
+""":class:`Run`, with which a user's training loop takes part in a run. :func:`.joining.join` makes one."""
 
 import contextlib
 import gc
 import math
-import operator
 import os
-import statistics
 import sys
-import time
 import warnings
 import weakref
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sized
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Literal, Self, SupportsFloat
+from typing import Self, SupportsFloat
 
-import torch
 from blake3 import blake3
 
 from atoll.node.islands.loop_channel import (
@@ -33,207 +27,37 @@ from atoll.node.islands.loop_channel import (
     Reply,
     Sync,
 )
-from atoll.node.islands.shared_memory import Counters
 from atoll.node.models.config import InnerConfig
 from atoll.node.reporting.console import LogStyle
 from atoll.node.reporting.wording.exit_summary import loop_exit_summary
-from atoll.node.runtime.joining import address_to_join, run_state, where_to_listen
 from atoll.node.training.schedule import schedule_progress
 from atoll.protocol.base.errors import StateLocked, UsageError
-from atoll.protocol.base.units import parse_duration
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.wire.address import announce_addresses
-from atoll.protocol.wire.peer_records import check_name
-from atoll.start_method import require_main_guard
 
-from .arguments import check_arguments, console_echo
+from .arguments import console_echo
 from .batches import BatchHashes
 from .computation import check_computation
 from .copies import Copies, Pairs
 from .copy_check import CopyCheck
+from .early_end import EarlyEnd
 from .final_weights import FinalWeights
 from .link import Link, NodeLink, PeerLink
 from .metrics import Metrics
 from .model_check import ModelCheck, check_base
+from .notices import Change, Commit, event_handler
 from .sampler import LeaseSampler
 from .schedule import Position
+from .step_counter import StepCounter, as_count
 from .tensors import ModuleTensors
 from .weights import Weights
 from .world import World
 
-RECENT_STEPS = 9
-"""The step time is the median of this many steps, so that a pause does not change it."""
 DRAWS_PER_LEASE = 16
 """The sampler takes a first lease in this many pieces, since the peer counts a piece as used once it is taken."""
 MAX_DRAW = 1 << 16
 
 _runs: weakref.WeakValueDictionary[str, Run] = weakref.WeakValueDictionary()
 """The runs of this process, by their state folders."""
-
-
-@dataclass(frozen=True)
-class Commit:
-    """An outer step of the run, as a callback of :meth:`Run.on_commit` receives it."""
-
-    outer_step: int
-    """The number of outer steps up to and including this one."""
-    fragment: int
-    """The fragment that was averaged."""
-    id: str
-    """The commit's hash, in hex."""
-    samples: int
-    """The samples that all peers have contributed to the run so far."""
-    contributors: tuple[str, ...]
-    """The ids of the peers whose updates are in this average."""
-
-
-@dataclass(frozen=True)
-class Change:
-    """The start of a new phase of the run, as a callback of :meth:`Run.on_change` receives it."""
-
-    phase: int
-    """The number of the phase. The run's first one is 0."""
-    outer_step: int
-    """The outer step at which the loop continues."""
-    is_rewind: bool
-    """Whether the weights went back to an earlier outer step, so that the optimizer's state should be reset."""
-
-
-def join(
-    address: str | torch.nn.Module | None = None,
-    model: torch.nn.Module | None = None,
-    *,
-    state: str | os.PathLike[str] | None = None,
-    name: str | None = None,
-    listen: int | str | Sequence[str] = (),
-    announce: str | Sequence[str] = (),
-    client: bool = False,
-    upnp: bool = False,
-    timeout: float | str = 60.0,
-    keep_every: float | str | None = None,
-    seed: int | None = None,
-    log: Literal["plain", "json", "quiet"] = "plain",
-    on_commit: Callable[[Commit], object] | None = None,
-    distributed: bool = True,
-    copies: Pairs | Callable[[], Pairs] | None = None,
-    on_load: Callable[[], object] | None = None,
-    differs_on_purpose: bool = False,
-) -> Run:
-    """Join a run that :func:`atoll.create_run` has made, and load its current weights into ``model``.
-
-    Example::
-
-        with atoll.join(address, model) as run:
-            while not run.finished:
-                ...  # forward, backward and optimizer.step()
-                run.step(samples=len(batch))
-
-    In a script that ``atoll node ADDRESS -- COMMAND`` has started, ``atoll.join(model)`` is enough. The node's address
-    and options then replace ``address`` and the arguments from ``state`` to ``log``. When the node pauses or ends,
-    :meth:`Run.step` raises ``SystemExit``.
-
-    Args:
-        address: The URL of the run's page, the run address, or ``@FILE`` for a file that holds either.
-        model: A module with the same tensors as the run's, on any device and in any floating-point type. It may be
-            compiled, or wrapped in DDP or FSDP2.
-        state: The state folder, which only one peer may use at a time. The default is one folder per run in
-            ``~/.local/state/atoll``.
-        name: The public name that other peers see. The default is two words made from the peer id.
-        listen: Where to accept peers: a port, ``"IP:PORT"`` or a multiaddress. The default is any free port.
-        announce: ``"HOST:PORT"`` or the multiaddress at which others reach this machine, if it differs from ``listen``.
-        client: Accept no connections, and only dial out.
-        upnp: Ask the home router to forward the peer's port while it runs.
-        timeout: The time within which the run has to answer, in seconds or as text such as ``"5m"``.
-        keep_every: The time between two saves of uncommitted progress; 0 disables them. The default depends on the
-            size of the model.
-        seed: The seed of the peer's own random choices. For PyTorch's, see :attr:`Run.seed`.
-        log: ``plain`` prints what the peer does on standard error, and ``json`` prints its events on standard output.
-            ``quiet`` prints neither.
-        on_commit: A callback for :meth:`Run.on_commit`.
-        distributed: Whether all ranks of an initialised ``torch.distributed`` form one peer. Every rank then has to
-            make the same calls to atoll in the same order.
-        copies: Copies of the parameters, such as master weights, for :meth:`Run.keep_in_step`.
-        on_load: A callback for :meth:`Run.on_load`.
-        differs_on_purpose: Join although the model has other activations or settings than the organiser's. Its
-            tensors still have to fit.
-
-    Raises:
-        AtollError: An argument is invalid, the run does not answer, or the model differs from the run's. The message
-            then names the first tensor or module that differs. Its subclass ``RunOver`` says that the run has ended
-            while this peer waited for a seat.
-    """
-    require_main_guard("join")
-    if model is None and isinstance(address, torch.nn.Module):
-        address, model = None, address
-    if model is None:
-        raise UsageError("join needs the model, as in atoll.join(model) or atoll.join(address, model)")
-    node = os.environ.get(NODE_SOCKET)
-    if node and os.environ.get("GROUP_WORLD_SIZE", "1") != "1":  # torchrun's number of machines
-        raise UsageError(
-            "`atoll node` cannot pause or restart a torchrun that spans several machines; start one node on each "
-            "machine with `torchrun --standalone`, or start torchrun without a node and pass the address to atoll.join"
-        )
-    seconds = check_arguments("" if address is None else address, timeout, log)
-    if client and (listen or announce or upnp):
-        raise UsageError("client=True accepts no connections, so leave out listen=, announce= and upnp=")
-    keep_every = parse_duration(keep_every, "keep_every", bare=1) if isinstance(keep_every, str) else keep_every
-    if not (keep_every is None or keep_every >= 0):
-        raise UsageError("keep_every must not be negative")
-    tensors = ModuleTensors(model)
-
-    def request() -> Open:
-        if node:
-            return Open(inventory=tensors.inventory(), device=tensors.device_name)
-        if not isinstance(address, str):
-            raise UsageError(
-                "atoll.join has no address; start this script with `atoll node ADDRESS -- python SCRIPT`, or pass the "
-                "address to atoll.join or to the callback"
-            )
-        given_state = Path(state).expanduser() if state is not None else None
-        resolved = address_to_join(address, given_state, seconds)
-        folder = run_state(resolved, given_state)
-        return Open(
-            inventory=tensors.inventory(),
-            address=resolved,
-            state=str(folder.absolute()),
-            name=check_name(name) if name is not None else None,
-            listen=where_to_listen(resolved, _as_list(listen), client),
-            announce=announce_addresses(_as_list(announce)),
-            client=bool(client),
-            seed=seed,
-            timeout=seconds,
-            keep_every=keep_every,
-            device=tensors.device_name,
-            upnp=bool(upnp),
-        )
-
-    style = LogStyle.quiet if node else LogStyle(log)  # A node prints the events itself.
-    run = Run(tensors, World(distributed), request, style, differs_on_purpose=differs_on_purpose)
-    if on_commit is not None:
-        run.on_commit(on_commit)
-    try:
-        if copies is not None:
-            run.keep_in_step(copies)
-        if on_load is not None:
-            run.on_load(on_load)
-    except BaseException:
-        run.close(quiet=True)
-        raise
-    return run
-
-
-def _as_list(addresses: int | str | Sequence[str]) -> list[str]:
-    return [str(addresses)] if isinstance(addresses, int | str) else [str(address) for address in addresses]
-
-
-def _as_count(name: str, value: int) -> int:
-    try:
-        count = operator.index(value)
-    except TypeError:
-        count = -1
-    if not 0 <= count < 1 << 40:
-        raise UsageError(f"{name} must be the number of {name} in this step, not {value!r}")
-    return count
 
 
 def _is_failure(error: BaseException | None) -> bool:
@@ -256,27 +80,6 @@ def _release(folder: str) -> None:
         error.run = run  # type: ignore[attr-defined]
         raise error
     run.close(quiet=True)
-
-
-@dataclass
-class _EarlyEnd:
-    """The warning that is due if the loop ends now. It outlives a :class:`Run` that is never closed."""
-
-    reached: str | None = None
-    remedy: str = "loop until run.finished, or leave on purpose with run.close(quiet=True)"
-
-    def cancel(self) -> None:
-        self.reached = None
-
-    def warn(self, stacklevel: int = 1) -> None:
-        reached, self.reached = self.reached, None
-        if reached is not None:
-            warnings.warn(
-                f"atoll: training stopped at outer step {reached}, so the model holds this node's local weights and "
-                f"not the run's result; {self.remedy}. atoll.load() gives the run's newest weights",
-                RuntimeWarning,
-                stacklevel=stacklevel,
-            )
 
 
 class Run:
@@ -303,8 +106,7 @@ class Run:
         self._callbacks: list[Callable[[Commit], object]] = []
         self._change_callbacks: list[Callable[[Change], object]] = []
         self._sampler: LeaseSampler | None = None
-        self._totals = Counters()
-        self._step_times: deque[float] = deque(maxlen=RECENT_STEPS)
+        self._steps = StepCounter()
         self._sync_at = self._head_at = 0
         """The loop's total steps at which the next exchange is due, and at which the last outer step arrived."""
         self._revoked_until = 0, 0
@@ -315,7 +117,7 @@ class Run:
         self._warnings: list[str] = []
         """What :meth:`step` has to warn of when its work is done, since a warning may be raised as an error."""
         self._copies, self._final = Copies(tensors), FinalWeights(tensors)
-        self._early_end = _EarlyEnd()
+        self._early_end = EarlyEnd()
         weakref.finalize(self, self._early_end.warn)
         try:
             opened = world.on_leader(lambda: self._open(request()), Opened)
@@ -339,7 +141,7 @@ class Run:
             raise
         self._commits.clear()
         self._seed = int.from_bytes(blake3(f"{self._peer_id} {self.outer_step}".encode()).digest(4), "little") >> 1
-        self._stepping_since = time.monotonic()
+        self._steps.begin()
 
     # --- what the loop can read
 
@@ -370,7 +172,7 @@ class Run:
     @property
     def _position(self) -> Position:
         steps = self._manifest.round.inner_steps / self._manifest.round.fragments
-        done = self.outer_step * steps + min(self._totals.steps - self._head_at, steps)
+        done = self.outer_step * steps + min(self._steps.totals.steps - self._head_at, steps)
         total = self._manifest.regular_steps * steps
         return Position(done, total, schedule_progress(self._schedule, done / total))
 
@@ -429,7 +231,7 @@ class Run:
             SystemExit: The ``atoll node`` that has started the script pauses or ends. The code is 0.
         """
         self._check_usable("step()")
-        counts = _as_count("samples", samples), 0 if tokens is None else _as_count("tokens", tokens)
+        counts = as_count("samples", samples), 0 if tokens is None else as_count("tokens", tokens)
         if self._link is not None:
             self._link.poll()
         count, tokens, is_wanted = self._world.add_up(*counts, self._link is not None and self._link.is_wanted)
@@ -438,9 +240,9 @@ class Run:
         self._count(count, loss)
         self._warnings += self._copy_check.end_step()
         commits, before = [], self._status
-        if is_wanted or is_revoked or self._is_interrupted or self._totals.steps >= self._sync_at:
+        if is_wanted or is_revoked or self._is_interrupted or self._steps.totals.steps >= self._sync_at:
             commits = self._exchange(discard=is_revoked)
-        self._stepping_since = time.monotonic()
+        self._steps.begin()
         if self._status.phase != before.phase and not self.finished:
             self._tell_change(Change(self._status.phase, self.outer_step, self._status.is_rewound))
         for commit in commits:
@@ -574,27 +376,15 @@ class Run:
 
     def _open(self, request: Open) -> Opened:
         node = os.environ.get(NODE_SOCKET)
-        echo, commits, folder = self._echo, self._commits, node or os.path.realpath(request.state)
+        folder = node or os.path.realpath(request.state)
         _release(folder)
-        is_json = self._is_json
-
-        # This function must not refer to the run, or a run that was never closed would stay alive in a cycle.
-        def on_event(event: dict[str, Any]) -> None:
-            # What the loop has reported itself is not printed again.
-            if is_json or not (event["event"] == "metrics" or event.get("source") == "loop"):
-                echo(event)
-            if event["event"] == "commit" and event["averaged"]:
-                contributors = tuple(peer for peer, share in event["contributors"].items() if share)
-                commits.append(
-                    Commit(event["outer_step"], event["fragment"], event["id"], event["tokens"], contributors)
-                )
-
+        on_event = event_handler(self._echo, self._commits, is_json=self._is_json)
         if node:
             self._link = NodeLink(node, on_event)
             self._link.on_dismissed = self._early_end.cancel
         else:
             self._link = PeerLink(
-                sum(map(math.prod, request.inventory.averaged.values())), on_event, echo.announce_wait
+                sum(map(math.prod, request.inventory.averaged.values())), on_event, self._echo.announce_wait
             )
         opened = self._link.ask(request, Opened)
         self._link.map(sum(map(math.prod, opened.inventory.averaged.values())))
@@ -660,18 +450,12 @@ class Run:
     def _is_revoked(self) -> bool:
         """Return whether the next batch may be a prefetched one. The step limit covers loops that count no samples."""
         samples, steps = self._revoked_until
-        return self._totals.tokens < samples and self._totals.steps < steps
+        return self._steps.totals.tokens < samples and self._steps.totals.steps < steps
 
     def _count(self, samples: int, loss: SupportsFloat | None) -> None:
         """Add a step to the totals, and publish them for the peer's progress reports."""
-        totals, now = self._totals, time.monotonic()
-        if loss is not None:
-            totals.loss = float(loss.detach() if isinstance(loss, torch.Tensor) else loss)
-        self._step_times.append(max(now - self._stepping_since, 1e-6))
-        totals.steps += 1
-        totals.tokens += samples
-        totals.step_time, totals.begun = statistics.median_low(self._step_times), now
-        totals.rate = samples / totals.step_time
+        self._steps.count(samples, loss)
+        totals = self._steps.totals
         if self._link is not None:
             self._link.memory.write(totals)
         if batch := self._batches.end_step(None if loss is None else totals.loss):
@@ -693,7 +477,7 @@ class Run:
         discard, self._is_interrupted = discard or self._is_interrupted or self.finished, True
         if not discard:
             self._weights.write_change()
-        totals = self._totals
+        totals = self._steps.totals
         return Sync(steps=totals.steps, samples=totals.tokens, tokens=self._tokens, discard=discard, proceed=proceed)
 
     def _exchange(self, *, discard: bool) -> list[Commit]:
@@ -710,13 +494,13 @@ class Run:
             self._load(status)
         self._use_manifest(status.manifest)
         self._status, self._is_interrupted = status, False
-        self._sync_at = self._totals.steps + status.steps
+        self._sync_at = self._steps.totals.steps + status.steps
         if status.outer_step != before.outer_step:
-            self._head_at = self._totals.steps
+            self._head_at = self._steps.totals.steps
         if status.generation != before.generation and self._sampler is not None:
             # The DataLoader has prefetched batches of the revoked lease, which the new chain may give to another peer.
             self._sampler.set_generation(status.generation)
-            self._revoked_until = self._sampler.yielded, self._totals.steps + self._manifest.round.inner_steps
+            self._revoked_until = self._sampler.yielded, self._steps.totals.steps + self._manifest.round.inner_steps
         if self._world.is_leader:
             self._early_end.reached = None if status.finished else f"{status.outer_step} of {self.outer_steps}"
         self._warnings += status.warnings

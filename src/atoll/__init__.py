@@ -7,9 +7,11 @@ that API are imported on first use, so ``import atoll`` does not load PyTorch.
 import os as _os
 
 from . import hub_code, start_method, torch_kernels
+lazy from .node.api.joining import join
 lazy from .node.api.lightning import LightningCallback
 lazy from .node.api.loading import load
-lazy from .node.api.run import Change, Commit, Run, join
+lazy from .node.api.notices import Change, Commit
+lazy from .node.api.run import Run
 lazy from .node.api.trainer import TrainerCallback
 lazy from .organiser.create_run import create_run
 lazy from .protocol.base.errors import AtollError

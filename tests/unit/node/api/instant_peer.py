@@ -9,6 +9,7 @@ import pytest
 import torch
 
 import atoll
+from atoll.node.api import joining
 from atoll.node.api import run as run_module
 from atoll.node.api.tensors import ModuleTensors
 from atoll.node.islands.loop_channel import Attach, Open, Opened, Proceed, ReadGlobal, Reply
@@ -90,9 +91,9 @@ def start(tmp_path, monkeypatch):
         monkeypatch.setattr(run_module, "PeerLink", lambda *arguments: peer)
         return peer
 
-    monkeypatch.setattr(run_module, "address_to_join", lambda text, *_: text)
-    monkeypatch.setattr(run_module, "run_state", lambda *arguments: tmp_path / "state")
-    monkeypatch.setattr(run_module, "where_to_listen", lambda *arguments: ())
+    monkeypatch.setattr(joining, "address_to_join", lambda text, *_: text)
+    monkeypatch.setattr(joining, "run_state", lambda *arguments: tmp_path / "state")
+    monkeypatch.setattr(joining, "where_to_listen", lambda *arguments: ())
     threads = torch.get_num_threads()
     torch.set_num_threads(1)  # On a busy machine, threads make tiny steps a hundred times slower.
     yield create
