@@ -3,6 +3,7 @@
 from typing import Annotated, Literal
 
 import msgspec
+from msgspec.structs import asdict
 
 from atoll.protocol.wire.anchor import Verifier
 from atoll.protocol.wire.identity import Signer
@@ -15,6 +16,8 @@ PASSES_FOR_TRUST = 3
 """The passes that end a stranger's trial. With fewer, a cheat gains new identities faster than it loses old ones."""
 WITHHELD_LIMIT = 3
 """A reducer that has withheld its evidence in so many audits in a row gets no more partitions."""
+UNCONFIRMED = 1 << 32
+"""What is added to the phase of a signed :class:`ShortRecord` that stands for an :class:`UnconfirmedRecord`."""
 
 Score = Annotated[float, msgspec.Meta(ge=-2, le=2)]
 Cause = Literal["replay", "foreign", "repeated", "tokens"]
@@ -67,8 +70,13 @@ class TrackRecord(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_f
 
     @property
     def has_lost_credit(self) -> bool:
-        """Whether it is named, or credited only with a share of its work. A pardon undoes both."""
+        """Whether it is named, or credited only with a share of its work because it keeps failing."""
         return self.is_named or isinstance(self, ShortRecord)
+
+    @property
+    def can_be_pardoned(self) -> bool:
+        """Whether a pardon would give it credit."""
+        return self.has_lost_credit or isinstance(self, UnconfirmedRecord)
 
     @property
     def is_trusted(self) -> bool:
@@ -104,6 +112,32 @@ class ShortRecord(TrackRecord, frozen=True, tag="short"):
         return (
             f"has kept failing its audits{since}. Until it passes, it is credited with {self.share:.0%} of its tokens"
         )
+
+
+class UnconfirmedRecord(TrackRecord, frozen=True):
+    """The record of a member that claims far more than the others, while no audit confirms that. It is no finding."""
+
+    share: float = 1.0
+    """The share of all its tokens for which it is credited."""
+    phase: int = 0
+    """The phase of its last look. A later pardon voids the share."""
+
+    def credited(self, tokens: int) -> int:
+        return round(self.share * tokens)
+
+
+def as_signed(record: TrackRecord) -> TrackRecord:
+    """Return the form in which a record is signed and sent."""
+    if isinstance(record, UnconfirmedRecord):
+        return ShortRecord(**asdict(record) | {"phase": UNCONFIRMED + record.phase})
+    return record
+
+
+def from_signed(record: TrackRecord) -> TrackRecord:
+    """Undo :func:`as_signed`."""
+    if isinstance(record, ShortRecord) and record.phase >= UNCONFIRMED and not record.is_named:
+        return UnconfirmedRecord(**asdict(record) | {"phase": record.phase - UNCONFIRMED})
+    return record
 
 
 def in_full(record: TrackRecord) -> TrackRecord:
@@ -148,6 +182,8 @@ class Signed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
 
 def sign_record(run_id: bytes, record: TrackRecord | Activity, serial: int, auditor: Signer) -> Signed:
     """Sign a record for the run whose address has this id."""
+    if isinstance(record, TrackRecord):
+        record = as_signed(record)
     return Signed(record, auditor.peer_id, serial, auditor.sign(_signed_bytes(run_id, record, serial)))
 
 
