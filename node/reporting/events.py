@@ -34,6 +34,7 @@ unknown events and fields, because newer nodes may write more.
                 the leaderboard), share (of all tokens, 0 to 1), eta (seconds until the end, or null). A user's own loop
                 counts samples as tokens, and adds tokens_per_sample if it counts both. run_tokens counts all peers.
                 All tokens include padding. Where that is much, this event and ``start`` have fill, the real share.
+                round_eta is the seconds until this node has done its part of the next round, or null.
 ``stage``       In a run with stages, the node loads one: stage, stages, parameters. The events about its rounds and
                 progress then have the field stage too, and so do an observer's for each stage.
 ``box``         A box has chosen its stages: nodes (peer ids), devices, stages, each with one entry for each node. Each

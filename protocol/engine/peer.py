@@ -319,6 +319,11 @@ class Peer:
         return self._island_control.accounts.progress(self.island.progress(), self._context.fragment)
 
     @property
+    def seconds_to_round(self) -> float | None:
+        """About how long the island needs for its part of the next round, or None if that is unknown."""
+        return self._coordination.reporter.seconds_to_round
+
+    @property
     def company(self) -> int:
         """The number of other peers of the run that were heard recently."""
         since = float("-inf")

@@ -5,7 +5,7 @@ Round numbers, inner steps and the traffic begin again after a change or a resta
 
 from typing import Any
 
-from atoll.protocol.base.units import format_count, format_progress, several, share_done
+from atoll.protocol.base.units import format_count, format_duration, format_progress, several, share_done
 from atoll.protocol.rules.counting.padding import fill_of
 
 from ..event_lines import ALONE, describe, describe_progress, outer_step, short
@@ -101,7 +101,10 @@ class Wording:
             parts.append(f"{event['tokens_per_s']:,.0f} {self._unit}/s")
         if event.get("skipped"):
             parts.append(f"{event['skipped']} steps skipped (gradient not finite)")
-        line = f"{self._position(event, event.get('run_tokens'), event.get('eta'))}: {', '.join(parts)}"
+        position = self._position(event, event.get("run_tokens"), event.get("eta"))
+        if event.get("outer_step") == 0 and event.get("steps"):
+            position = _before_first_round(event)
+        line = f"{position}: {', '.join(parts)}"
         if event.get("credited"):
             line += f"; contributed {describe_credit(event['credited'], event.get('share'), self._unit)}"
         return line
@@ -131,6 +134,15 @@ class Wording:
             if limit:
                 line += f" ({limit})"
         return line
+
+
+def _before_first_round(event: Event) -> str:
+    """Describe a node's own progress, because the run's stays at zero until its first round."""
+    steps = f"{several(event['steps'], 'step')} taken"
+    seconds = event.get("round_eta")
+    if not seconds:
+        return f"{steps} for the first round"
+    return f"{steps}, first round in about {format_duration(max(round(seconds), 1))}"
 
 
 def _without_padding(event: Event, fill: float) -> Event:

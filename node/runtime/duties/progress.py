@@ -146,6 +146,7 @@ class ProgressReporter:
             ratio["fill"] = fill_of(peer.manifest.data)
         replica = getattr(peer, "replica", None)  # A peer has none until it has loaded or downloaded a state.
         position = peer.manifest.start if replica is None else replica.position
+        to_round = None if self._lacks_quorum else peer.seconds_to_round
         session.event(
             "progress",
             state=peer.state,
@@ -163,6 +164,7 @@ class ProgressReporter:
             bytes_received=session.transport.bytes_received,
             peers=peer.company,
             eta=self._eta(peer),
+            round_eta=None if to_round is None else round(to_round, 1),
             **self._credit,
             **ratio,
             **self.use.of(peer),

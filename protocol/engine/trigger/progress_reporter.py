@@ -50,6 +50,8 @@ class ProgressReporter:
         self._silence = context.silence
         self.soon = Wakeup()
         """Set this to send a report early, after a change that others should know about."""
+        self.seconds_to_round: float | None = None
+        """The estimate in the last report of when this peer will have done its part of a round, if it has one."""
         self._advice = WaitingAdvice(context, head_tracker)
         self._idle_since: float | None = None
         """The time since which this peer has had no samples, across commits. None while it has some."""
@@ -109,6 +111,7 @@ class ProgressReporter:
         self._context.rosters.keep_pace(self._peer_progress.step_time_of)
         report = self._peer_progress.own()
         now = self._transport.now()
+        self.seconds_to_round = report.eta if report.ready or (report.steps and 0 < report.eta < PAUSED) else None
         self._update_timers(report, now)
         self._trigger.note_readiness(report)
         self._advice.check_missing_state(now)

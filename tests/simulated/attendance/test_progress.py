@@ -90,6 +90,7 @@ def test_a_node_takes_the_time_left_from_the_servers_forecast_of_its_phase():
         reporter.log_progress([peer])
         assert event["eta"] == pytest.approx(89_995, abs=1)
         assert event["run_tokens"] == peer.replica.position.tokens > 0
+        assert event["round_eta"] == pytest.approx((100 - event["steps"]) * event["step_time"], abs=2.5)
         outlook = Outlook(phase=1, time=100.0, end=90_100.0)
         await asyncio.sleep(forecast.FORECAST_EVERY)
         reporter.log_progress([peer])

@@ -14,6 +14,7 @@ import pytest
 
 from atoll.node.reporting.console import LogStyle
 from atoll.node.reporting.wording.exit_summary import exit_summary
+from atoll.node.reporting.wording.lines import Wording
 from atoll.node.runtime import life
 from atoll.node.runtime.options import NodeOptions
 from atoll.protocol.base.errors import RunOver, StateError, TicketRefused
@@ -224,3 +225,12 @@ def test_status_calls_only_the_runs_server_the_server(names, shown, is_verbose):
     text, fields = told(replace(snapshot(), records=tuple(records)), is_verbose=is_verbose)
     assert [line.split()[0] for line in text.splitlines()[-2:]] == shown
     assert [peer["name"] for peer in fields["peers"]] == names
+
+
+def test_before_the_first_round_a_node_shows_its_steps_and_the_time_to_that_round():
+    wording = Wording()
+    wording.note({"event": "start", "rounds": 100})
+    event = {"event": "progress", "state": "training", "outer_step": 0, "run_tokens": 0, "steps": 12}
+    assert wording.line(event | {"round_eta": 45.2}) == "12 steps taken, first round in about 45 s: training"
+    assert wording.line(event | {"round_eta": None}) == "12 steps taken for the first round: training"
+    assert wording.line(event | {"outer_step": 1, "run_tokens": 900}) == "1.0 % done, 900 tokens: training"
