@@ -2,6 +2,7 @@
 
 import contextlib
 import fnmatch
+import math
 import os
 import tempfile
 import warnings
@@ -57,6 +58,8 @@ It never sets a budget in samples, because a wrong guess would change the run's 
 LARGEST_BATCH = 1 << 16
 """The samples per step for which the weight cap and the largest lease then leave room."""
 TABLES = ("round", "outer", "codec", "state", "access")
+LARGE_BUFFERS = 0.1
+"""The share of a model from which its buffers are worth keeping local. BatchNorm statistics are far less."""
 _UNJUDGED = (
     "so much of this model is buffers or marked with averaged= that a node which sends no real work may go unnamed "
     "and keep its credit; unless you trust all nodes, keep copies such as an EMA on each node with local=[...]"
@@ -207,7 +210,9 @@ def create_run(
         return _sign(manifest, path, Path(key).expanduser(), overwrite, has_link=has_link)
 
     manifest = Manifest.from_toml(world.on_leader(write, str))
-    if _do_buffers_hide_free_riders(manifest):
+    buffers = sum(math.prod(inventory.averaged[name]) for name in inventory.buffers)
+    is_large = buffers >= LARGE_BUFFERS * sum(map(math.prod, inventory.averaged.values()))
+    if is_large and _do_buffers_hide_free_riders(manifest):
         warnings.warn(f"atoll: {_UNJUDGED}", RuntimeWarning, stacklevel=2)
     return manifest
 

@@ -31,6 +31,7 @@ from atoll.protocol.rules.manifest import Manifest, StageManifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.status.audits import Audits, audits_of
 from atoll.protocol.status.follower import Follower
+from atoll.protocol.status.recruiting import unit_of
 from atoll.protocol.status.suspects import Suspect, describe_suspects, suspects
 from atoll.protocol.status.view.json_fields import audits_json
 from atoll.protocol.status.view.sentences import describe_audits
@@ -439,6 +440,7 @@ def progress_printer() -> OnProgress:
 def render(verified: Verified | VerifiedStages, *, replay: bool) -> str:
     """Return the report as text."""
     fill = fill_of(verified.manifest.data)
+    unit = unit_of(verified.manifest)
     if isinstance(verified, VerifiedStages):
         whole = f"OK: all stages are valid up to outer step {verified.outer_step}"
         whole += f", and make the model {verified.digest[:16]}" if verified.digest else ""
@@ -447,7 +449,7 @@ def render(verified: Verified | VerifiedStages, *, replay: bool) -> str:
         elif empty := [str(n) for n, stage in enumerate(verified.stages) if stage.report.head is None]:
             whole = f"OK: the stored rounds are valid, but none is stored of stage {', '.join(empty)}"
         first = verified.stages[0]
-        table = _credit_table(verified.credits, first.audits, fill)
+        table = _credit_table(verified.credits, first.audits, fill, unit)
         together = "\n".join(["all stages together", *table, _auditing(first)])
         return "\n\n".join([*(render(stage, replay=replay) for stage in verified.stages), together, whole])
     report, manifest = verified.report, verified.manifest
@@ -463,15 +465,15 @@ def render(verified: Verified | VerifiedStages, *, replay: bool) -> str:
             "unchecked": report.missing and f"{_count_rounds(report.missing)}, missing or invalid; --json says which",
             "replayed": _replayed(report) if replay else "nothing, because of --no-replay",
             "checkpoints": report.checkpoints and f"{len(report.checkpoints):,} verified",
-            "tokens": f"{tokens:,}, of which the checked rounds have {checked:,}",
+            unit: f"{tokens:,}, of which the checked rounds have {checked:,}",
         }
         if isinstance(report, RunReport):
-            rows = {"newest": rows["newest"], **dict(map(_phase_row, report.phases)), "tokens": rows["tokens"]}
+            rows = {"newest": rows["newest"], **dict(map(_phase_row, report.phases)), unit: rows[unit]}
         lines += [f"{name:<12} {text}" for name, text in (rows | _newest_rows(report)).items() if text]
-        lines += ["", *_credit_table(verified.credits, verified.audits, fill)]
+        lines += ["", *_credit_table(verified.credits, verified.audits, fill, unit)]
         if sum(credit.tokens for credit in verified.credits.contributors().values()) != report.contributors.total():
             lines.append(
-                "the tokens of the unchecked rounds are taken from the source's own count, which is not signed"
+                f"the {unit} of the unchecked rounds are taken from the source's own count, which is not signed"
             )
     if not isinstance(manifest, StageManifest):
         lines.append(_auditing(verified))
@@ -516,13 +518,13 @@ def _auditing(verified: Verified) -> str:
     return printable(describe_audits(verified.audits, verified.names, time.time()))
 
 
-def _credit_table(credits: Credits, audits: Audits, fill: float) -> list[str]:
+def _credit_table(credits: Credits, audits: Audits, fill: float, unit: str) -> list[str]:
     """Return a table of the contributors. With audits, it has both their counted and their credited tokens."""
     rows = _credit_rows(credits, audits)
     total = max(sum(row.tokens for row in rows), 1)
-    heading = f"{'tokens':>15}  {'share':>6}"
+    heading = f"{unit:>15}  {'share':>6}"
     if audits.is_used:
-        heading = f"{'counted tokens':>15}  {'credited':>15}  {'share':>6}  audits passed"
+        heading = f"{'counted ' + unit:>15}  {'credited':>15}  {'share':>6}  audits passed"
     lines = [f"{heading}  contributor"]
     for row in rows:
         figures = f"{round(row.tokens * fill):>15,}  {row.tokens / total:>6.1%}"

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from safetensors.torch import load_file
 
+from atoll.__main__ import run as run_command
 from atoll.bootstrap.hosting.folder import HostFolder
 from atoll.node.data.loader import open_samples
 from atoll.node.lookup import directions, resolver
@@ -204,3 +205,10 @@ def test_the_folder_of_a_script_exports_weights_that_its_model_loads(enter, atol
     assert hash_tensors("export/model.safetensors") == expected["export"]
     model = runpy.run_path("train.py")["new_model"]()
     model.load_state_dict(load_file("export/model.safetensors"))
+
+
+def test_verify_counts_the_samples_of_a_script_as_samples(enter, capsys):
+    enter("script")
+    assert run_command(["verify", "node", "--no-replay"]) == 0
+    report = capsys.readouterr().out
+    assert ("\nsamples " in report, "tokens" in report) == (True, False)

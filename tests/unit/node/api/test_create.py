@@ -113,6 +113,13 @@ def test_an_averaged_copy_that_leaves_too_few_judges_of_free_riders_is_warned_of
     assert any("may go unnamed" in str(each.message) for each in caught) == is_warned
 
 
+@pytest.mark.parametrize("peers", [3, 4])
+def test_the_batch_norm_of_a_small_network_is_not_warned_of(create, peers):
+    network = nn.Sequential(nn.Conv2d(1, 16, 3), nn.BatchNorm2d(16), nn.Conv2d(16, 32, 3), nn.Linear(32, 4))
+    with warnings.catch_warnings(action="error"):
+        create(network, peers=peers)
+
+
 def test_importing_atoll_loads_nothing_heavy():
     code = "import atoll, sys; assert 'join' in dir(atoll); assert not {'torch', 'numpy'} & set(sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)
