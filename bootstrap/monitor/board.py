@@ -138,7 +138,7 @@ class Board:
         self._recorder = recorder or Recorder()
         self._timetable = Timetable()
         self._servers_outlook: Outlook | None = None
-        self._started = clock()
+        self._started = self._stood_still_at = clock()
         self._recent = RecentCommits()
         self._relay: RelayRow | None = None
         self._anchor: int | None = None
@@ -240,6 +240,8 @@ class Board:
 
         is_running = self._halt is None and not self.run.needs_upgrade and last.outer_step < self.run.outer_steps
         nodes = sum(peer.state in LIVE and not peer.is_observer for peer in self._peers)
+        if not is_running or nodes < self.run.quorum or self._problems:
+            self._stood_still_at = self._updated
         # Nodes that answer this monitor may still be cut off from each other.
         cut_off = sum(peer.state in LIVE and is_missing(peer.reason or "") for peer in self._peers)
         if is_running and self._pace and (nodes - cut_off < self.run.quorum or self._problems):
@@ -407,6 +409,7 @@ class Board:
             name=(visit and visit.name) or self._ranking.names.get(peer, ""),
             state="removed" if is_removed else "offline",
             tokens=credit.tokens if credit else 0,
+            share=round(credit.tokens / max(self._ranking.tokens, 1), 6) if credit else 0.0,
             came_at=visit.came_at if visit else None,
             left_at=visit.left_at if visit else None,
         )
@@ -505,6 +508,7 @@ class Board:
             tokens=last.tokens,
             tokens_per_sample=history.tokens_per_sample,
             last_step_time=last.time if self._pace else None,
+            stood_still_at=self._stood_still_at,
             pace=pace,
             outlook=self._outlook(pace),
             rounds=self._rounds(),

@@ -14,13 +14,13 @@ from atoll.protocol.status.results.drift import DRIFT, MEANING
 from atoll.protocol.status.updates import PeerRow, PhaseRow
 from atoll.protocol.status.view import judgements
 from atoll.protocol.status.view.json_fields import Json, audit_fields, outlook_json, rounded
-from atoll.protocol.status.view.model import LIVE
+from atoll.protocol.status.view.model import LIVE, SERVER_NAMES
 from atoll.protocol.watch.links import link_fields
 from atoll.protocol.wire.connection import connection_of
 
 from .publication import shown_publication
 from .sentences import describe_next_round, describe_protection, describe_run_progress, suggestions_for
-from .standstill import standstill_of
+from .standstill import just_left, standstill_of
 from .view import AbortedRound, CommittedRound, Leader, Loss, MonitorView, done_share, may_be_diverging, throughput
 
 VERSIONS = 10
@@ -83,6 +83,7 @@ def _progress(view: MonitorView) -> Json:
         "last_step_time": None if view.last_step_time is None else round(view.last_step_time, 1),
         "next_round": None if judgements.is_over(view) else describe_next_round(view),
         "standstill": msgspec.to_builtins(standstill_of(view)),
+        "just_left": msgspec.to_builtins(just_left(view)),
         "rounds": [_round(row) for row in view.rounds],
         "aborted_rounds": view.aborted_rounds,
         "compute": None if view.compute is None else view.compute.to_json(),
@@ -192,7 +193,7 @@ def _peer(peer: PeerRow, view: MonitorView) -> Json:
     has_work = role == "node" and (contributor is not None or peer.state in LIVE)
     return {
         "peer": peer.peer,
-        "name": peer.name,
+        "name": "server" if role != "node" and peer.name in SERVER_NAMES else peer.name,
         "role": role,
         "state": peer.state,
         "reason": peer.reason or None,
@@ -222,4 +223,5 @@ def _phase(phase: PhaseRow, names_by_short_id: Mapping[str, str]) -> Json:
         return names_by_short_id.get(short_id[0]) or short_id[0]
 
     fields = {key: getattr(phase, key) for key in ("number", "status", "action", "outer_step", "tokens", "time")}
-    return fields | {"summary": re.sub(r"…\w{6}\b", name_of, phase.summary), "tuned": phase.is_tuned}
+    summary = re.sub(r"…\w{6}\b", name_of, phase.summary)
+    return fields | {"summary": summary, "tuned": phase.is_tuned, "renews_halt": phase.renews_halt}

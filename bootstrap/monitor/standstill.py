@@ -1,10 +1,10 @@
-"""Tells the page's visitors that a run has lost its nodes: who has left, why, and what to do."""
+"""Tells the page's visitors that a run has lost nodes: who has left, why, and what to do."""
 
 from itertools import islice
 
 import msgspec
 
-from atoll.protocol.status.view.judgements import is_resting, nodes_for_round, state_of
+from atoll.protocol.status.view.judgements import is_resting, is_training, nodes_for_round, state_of
 from atoll.protocol.status.view.model import STARTING
 
 from .sentences import describe_next_round
@@ -12,6 +12,8 @@ from .view import AbsentNode, CommittedRound, MonitorView
 
 NAMED = 5
 """The most nodes that the notice names."""
+NEWS_FOR = 3600.0
+"""The seconds for which the page names a node that has left a run that trains on."""
 
 
 class Standstill(msgspec.Struct, frozen=True):
@@ -46,6 +48,16 @@ def standstill_of(view: MonitorView) -> Standstill | None:
         title = "The run is not training."
     advice = None if is_usual else _advice(view, left)
     return Standstill(title, left[:NAMED], len(left), describe_next_round(view), advice)
+
+
+def just_left(view: MonitorView) -> list[AbsentNode]:
+    """Return the last nodes that have gone offline while the others train on, newest first."""
+    if not is_training(view):
+        return []
+    present = {peer.peer for peer in view.peers}
+    offline = (node for node in view.absent if node.state == "offline" and node.peer not in present)
+    recent = (node for node in offline if node.left_at is not None and view.updated - node.left_at <= NEWS_FOR)
+    return list(islice(recent, NAMED))
 
 
 def _recently_left(view: MonitorView) -> list[AbsentNode]:

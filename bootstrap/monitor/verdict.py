@@ -10,7 +10,7 @@ import msgspec
 from atoll.protocol.status.results.commands import OWNER
 from atoll.protocol.status.results.drift import DRIFT, describe_drift
 from atoll.protocol.status.results.epochs import MAX_EPOCHS
-from atoll.protocol.status.results.trend import expected_gain, loss_at, smoothed_fifths
+from atoll.protocol.status.results.trend import expected_gain, loss_at, relative_falls, smoothed_fifths
 from atoll.protocol.status.series import METRIC, Point
 from atoll.protocol.status.updates import Decay, PhaseRow, RunInfo
 
@@ -26,6 +26,8 @@ MEMORISED = 0.05
 """The nats per token below which a model is taken to recite its data. It then gives a typical token over 95 %."""
 PARTS = 5
 """The trend compares so many equal parts of the run."""
+LOGGED_AS = ("validation_loss", "val_loss", "eval_loss")
+"""The metrics that hold the validation loss of a user's own loop. The last two are Lightning's and the Trainer's."""
 RESUME = f"atoll run resume {OWNER}"
 
 Trend = Literal["falling", "level", "risen", "unknown"]
@@ -87,9 +89,11 @@ def _judge_loss(
 ) -> Verdict:
     after = comparable_after(phases)
     training, validation = (_points(curves, series, after) for series in LOSSES)
+    if run.about.own_loop and len(validation) <= 1:
+        validation = _logged_validation(curves, after, outer_step)
     is_stopped = bool(phases) and phases[-1].status == "stopped"
     points = validation if len(validation) > 1 else training
-    if len(points) > 1 and points[-1][0] < outer_step - max(outer_step / PARTS, 2):
+    if len(points) > 1 and _ends_early(points, outer_step):
         step, loss = points[-1]
         text = (
             f"No finite loss was reported after outer step {step:,}, where it was {loss:.3g}. The model may have "
@@ -100,7 +104,7 @@ def _judge_loss(
     if len(validation) > 1:
         verdict = _judge_validation(run, validation, restorable, decay)
     elif len(training) > 1:
-        verdict = _judge_training(training, decay)
+        verdict = _judge_training(run, training, decay)
     else:
         text = "Too few losses were reported to tell whether the model was still improving."
         if is_stopped:
@@ -129,6 +133,19 @@ def _points(curves: Curves, series: str, after: int) -> list[Point]:
         return first
     between = [point for point in curves.sampled(series) if first[0][0] <= point[0] < last[0]]
     return [first[0], *between[1:], last]  # The first mean may include losses on earlier data.
+
+
+def _ends_early(points: list[Point], outer_step: int) -> bool:
+    return points[-1][0] < outer_step - max(outer_step / PARTS, 2)
+
+
+def _logged_validation(curves: Curves, after: int, outer_step: int) -> list[Point]:
+    """Return the validation loss that a loop has logged, or nothing if it does not show the end of the run."""
+    for name in LOGGED_AS:
+        points = _points(curves, METRIC + name, after)
+        if len(points) > 1 and not _ends_early(points, outer_step):
+            return points
+    return []
 
 
 def _judge_validation(
@@ -162,7 +179,7 @@ def _judge_validation(
         since = fifths[-2] if decay == "none" else fifths[1]
         # A late decay begins with the last fifth, so a mean around that step would take its fall for learning.
         losses = smoothed_fifths(points) if decay == "gradual" else [loss_at(points, step) for step in fifths]
-        gain = expected_gain(losses, decay)
+        gain = expected_gain(losses, decay, relative_falls(run.schedule, points))
     if _is_worthwhile(gain, first, last, NOTICEABLE):
         step, loss = max(point for point in points if point[0] <= since)
         return Verdict("falling", f"{change} It was still falling, from {loss:.3g} at outer step {step:,}.")
@@ -173,7 +190,7 @@ def _judge_validation(
     return Verdict("level", f"{change} It had levelled off.")
 
 
-def _judge_training(points: list[Point], decay: Decay) -> Verdict:
+def _judge_training(run: RunInfo, points: list[Point], decay: Decay) -> Verdict:
     """Compare the means of the last parts. The loss of one step is too noisy to name a best one."""
     size = max(len(points) // PARTS, 1)
     starts = [max(len(points) - part * size, 0) for part in range(PARTS, 0, -1)]
@@ -181,7 +198,7 @@ def _judge_training(points: list[Point], decay: Decay) -> Verdict:
     change = f"There is no curve of the validation loss. {_before_and_after('training', points)}"
     if _is_noticeable(means[-1] - means[-2], points[0][1], means[-1], NOTICEABLE_IN_TRAINING):
         return Verdict("risen", f"{change} It has risen since about outer step {points[-size - 1][0]:,}.")
-    gain = expected_gain(means, decay if len(points) >= len(means) else "none")
+    gain = expected_gain(means, decay if len(points) >= len(means) else "none", relative_falls(run.schedule, points))
     if _is_worthwhile(gain, points[0][1], means[-1], NOTICEABLE_IN_TRAINING):
         return Verdict("falling", f"{change} It was still falling.")
     return Verdict("level", f"{change} It had levelled off.")

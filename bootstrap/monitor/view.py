@@ -51,6 +51,7 @@ class AbsentNode(msgspec.Struct, frozen=True):
     name: str
     state: Literal["offline", "removed"]
     tokens: int
+    share: float
     came_at: float | None
     left_at: float | None
 
@@ -109,6 +110,8 @@ class MonitorView(RunView):
     tokens: int
     tokens_per_sample: float | None
     last_step_time: float | None
+    stood_still_at: float
+    """The Unix time at which the run was last seen not training, or else that at which this monitor started."""
     pace: Pace | None
     rounds: Sequence[CommittedRound | AbortedRound]
     """The recent rounds, newest first."""
@@ -183,14 +186,11 @@ def may_be_diverging(view: MonitorView) -> bool:
 
 
 def throughput(view: MonitorView) -> float | None:
-    """Return the averaged tokens per second, which fall while a round is overdue."""
+    """Return the averaged tokens per second, which fall while a round is overdue. A past outage is no delay."""
     if not is_training(view):
         return 0.0
     if view.pace is None:
         return None
     overdue_after = 2 * view.pace.step_seconds
-    return view.pace.tokens_per_second * overdue_after / max(_since_last_step(view), overdue_after)
-
-
-def _since_last_step(view: MonitorView) -> float:
-    return max(view.updated - (view.last_step_time or 0.0), 0.0)
+    waited = view.updated - max(view.last_step_time or 0.0, view.stood_still_at)
+    return view.pace.tokens_per_second * overdue_after / max(waited, overdue_after)

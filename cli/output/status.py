@@ -54,7 +54,7 @@ from atoll.protocol.status.view.judgements import (
     is_paused_by_server,
     remaining_seconds,
 )
-from atoll.protocol.status.view.model import RunView
+from atoll.protocol.status.view.model import SERVER_NAMES, RunView
 from atoll.protocol.status.view.sentences import describe_audits, describe_date, describe_return
 from atoll.protocol.status.view.vote import Vote
 from atoll.protocol.wire.address import RunAddress, peer_of
@@ -77,8 +77,6 @@ COLUMNS: Mapping[str, Literal["left", "right"]] = {
 NARROW = ("version", "tokens since start", "step time", "down", "up", "seen", "connection", "audits passed")
 """The columns that are dropped on a narrow terminal, in order."""
 BRIEF_COLUMNS = ("name", "peer", "state", "step time", "up", "down", "connection", "seen", "audits passed")
-SERVER_NAMES = ("archive", "bootstrap")
-"""The names that a server gives itself in its records."""
 LOCAL_EVENTS = (
     "looking", "unreached", "start", "state", "progress", "commit", "digest", "exit", "unreachable", "phase",
     "announcement", "link", "offline", "rest", "queued",
@@ -329,7 +327,7 @@ def _cells(snapshot: Snapshot, record: Record, now: float) -> dict[str, Renderab
         f"{record.step_time * 1000:.0f} ms" if record.step_time else "-",
         f"{round(record.tokens * snapshot.fill):,}",
         *(Text(rate, rate_style) for rate in rates),
-        snapshot.connection_of(record),
+        snapshot.connection_of(record).replace("unknown", "untested"),
         Text(record.version),
         Text(f"{age:.0f} s ago", "red" if age > OVERDUE else ""),
         str(snapshot.passed_audits(record.peer) or 0) if is_node else "-",

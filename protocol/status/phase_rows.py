@@ -165,10 +165,21 @@ def _value_in_words(value: Any) -> str:
     return printable(str(value), LONGEST_VALUE)
 
 
-def describe_action(kind: str, outer_step: int, *, is_delegated: bool = False) -> str:
+def renews_halt(phase: Phase) -> bool:
+    """Return whether a phase only keeps a run paused or stopped. New settings need a running phase in between."""
+    changed = phase.previous
+    if changed is None or changed.previous is None or changed.transition is None or phase.transition is None:
+        return False
+    is_one_command = changed.state == "running" and changed.transition.time == phase.transition.time
+    return is_one_command and changed.transition.kind != "resume" and changed.previous.state == phase.state != "running"
+
+
+def describe_action(kind: str, outer_step: int, *, is_delegated: bool = False, is_renewal: bool = False) -> str:
     """Return what a transition has done, such as ``paused at outer step 12``, and who signed it if not the owner."""
     if is_delegated and kind == "set":
         return f"tuned at outer step {outer_step} by the server"
+    if is_renewal:
+        return f"remains {_VERBS[kind]}"
     did = "rewound to" if kind == "rewind" else f"{_VERBS.get(kind, kind)} at"
     return f"{did} outer step {outer_step}" + (" by the server" if is_delegated else "")
 
@@ -177,7 +188,10 @@ def phase_row(phase: Phase) -> PhaseRow:
     """Return the row of a phase after the first."""
     transition, changes = phase.transition, changes_of(phase)
     assert transition is not None
-    parts = [describe_action(transition.kind, phase.outer_step, is_delegated=bool(phase.delegate))]
+    is_renewal = renews_halt(phase)
+    parts = [
+        describe_action(transition.kind, phase.outer_step, is_delegated=bool(phase.delegate), is_renewal=is_renewal)
+    ]
     parts += filter(
         None, [transition.reason.removesuffix("."), "its settings need a newer atoll" if phase.error else ""]
     )
@@ -206,6 +220,7 @@ def phase_row(phase: Phase) -> PhaseRow:
         is_delegated=bool(phase.delegate) and not phase.is_tuned,
         is_tuned=phase.is_tuned,
         done=phase.done,
+        renews_halt=is_renewal,
     )
 
 

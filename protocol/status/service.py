@@ -53,7 +53,7 @@ from .recruiting import (
 from .results.commands import export_command, extend_command
 from .results.drift import drift_remedy
 from .results.epochs import may_teach_facts, read_epoch, read_epoch_limit
-from .results.trend import decay_of, restart_of
+from .results.trend import decay_of, restart_of, schedule_of
 from .sources import Sources
 from .updates import About, Lock, Notice, RelayRow, RunInfo, Settings, Unlock, Update
 
@@ -379,6 +379,7 @@ def describe_run(
         extend=extend_command(manifest, shown_address),
         decay=decay_of(manifest),
         restart=restart_of(manifest),
+        schedule=schedule_of(manifest),
         rounds=manifest.budget.rounds,
         round_tokens=manifest.round_tokens,
         address=address if admits else None,

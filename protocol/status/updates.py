@@ -112,6 +112,8 @@ class RunInfo(msgspec.Struct, frozen=True):
     """See :class:`atoll.protocol.wire.address.PageAddress`."""
     link_time: float | None = None
     """The Unix time at which the owner has issued the link that admits nodes now, if this server has one."""
+    schedule: tuple[tuple[int, float], ...] = ()
+    """See :func:`.results.trend.schedule_of`."""
 
 
 class Lock(msgspec.Struct, frozen=True, tag=True):
@@ -276,6 +278,8 @@ class PhaseRow(msgspec.Struct, frozen=True):
     """Whether the server has chosen its settings."""
     done: float | None = None
     """The share of the run that lies before it. The rows that 0.6.0 has stored lack it."""
+    renews_halt: bool = False
+    """See :func:`.phase_rows.renews_halt`."""
 
 
 class Expiry(msgspec.Struct, frozen=True):

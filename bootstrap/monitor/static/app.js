@@ -65,14 +65,22 @@ function drawIntroduction(run) {
   $("introduction").hidden = false;
 }
 
+const describeLeaving = (node) =>
+  html("span", {}, html("bdi", {}, labelOf(node)), ` ${node.state === "removed" ? "was removed" : "has left"} (${moment(1000 * node.left_at)}). `);
+
+function drawJustLeft(run) {
+  $("just-left").hidden = !run.just_left.length;
+  const advice = html("span", {}, "The others train on. A node keeps its credit, and rejoins when it is started again.");
+  setRows("just-left", run.just_left.length ? [...run.just_left.map(describeLeaving), advice] : []);
+}
+
 // The notice is an alert, so it has clock times: an age would make screen readers repeat it at each update.
 function drawStandstill({ standstill }) {
   $("standstill").hidden = !standstill;
   if (!standstill) return;
   $("standstill").classList.toggle("usual", !standstill.advice);
   setText("standstill-title", standstill.title);
-  const left = standstill.left.map((node) =>
-    html("span", {}, html("bdi", {}, labelOf(node)), ` ${node.state === "removed" ? "was removed" : "has left"} (${moment(1000 * node.left_at)}). `));
+  const left = standstill.left.map(describeLeaving);
   const more = standstill.left_count - left.length;
   if (more) left.push(html("span", {}, `${plural(more, "other node")} left too.`));
   setRows("left", left);
@@ -306,7 +314,13 @@ function drawChanges(run) {
     setText("announced-when", version + moment(1000 * told.time));
   }
   $("phases").closest("section").hidden = !run.phases.length;
-  setRows("phases", [...run.phases].reverse().map((phase) =>
+  // A change during a pause is signed together with another pause, but it is one change.
+  const changes = run.phases.flatMap((phase, index) => {
+    const next = run.phases[index + 1];
+    if (phase.renews_halt) return [];
+    return [next?.renews_halt ? { ...phase, summary: `${phase.summary}; ${next.summary}` } : phase];
+  });
+  setRows("phases", changes.reverse().map((phase) =>
     html("li", {},
       html("span", { class: "muted" }, phase.number),
       html("bdi", {}, phase.summary),
@@ -385,14 +399,22 @@ function stateOf(peer, run) {
   return [state, ...role, ...notes.filter(Boolean).map((note) => html("small", { class: "slow" }, note))];
 }
 
-function absentRow(node, run, columns) {
-  const since = node.left_at == null ? [] : [html("small", { class: "muted" }, `since ${moment(1000 * node.left_at)}`)];
+function connectionCell({ connection }) {
+  if (connection !== "unknown") return html("td", {}, connection);
+  return html("td", { title: "Nobody outside its network has tested yet whether it accepts connections" }, "connected");
+}
+
+function absentRows(node, run, columns) {
+  const since = node.left_at == null ? [] : [html("small", { class: "muted since" }, `since ${moment(1000 * node.left_at)}`)];
   const advice = node.state === "offline" && !isOver(run) ? "Start it again to go on. It keeps its credit." : "";
-  return html("tr", {},
+  const share = node.tokens ? [html("small", { class: "muted" }, percent(node.share, 1))] : [];
+  const row = html("tr", {},
     html("td", {}, nameOf(node)),
     html("td", { "data-state": isOver(run) ? "" : node.state }, node.state, ...since),
-    html("td", { class: "number" }, realCount(node.tokens, run)),
-    html("td", { class: "muted", colspan: columns - 3 }, advice));
+    html("td", { class: "number" }, realCount(node.tokens, run), ...share),
+    html("td", { colspan: columns - 3 }));
+  if (!advice) return [row];
+  return [row, html("tr", { class: "advice" }, html("td", { colspan: columns }, html("p", { class: "muted" }, advice)))];
 }
 
 function describeShown(run) {
@@ -413,7 +435,7 @@ function drawPeers(run) {
       html("td", { class: "number" }, realCount(peer.role === "node" ? peer.tokens : null, run)),
       html("td", { class: "number" }, realCount(peer.role === "node" ? peer.tokens_per_second : null, run)),
       html("td", {}, clipped(peer.device ?? "–")),
-      html("td", {}, peer.connection),
+      connectionCell(peer),
       html("td", { class: peer.offender ? "number offender" : "number" }, clipping(peer)),
       ...(isAudited ? [html("td", { class: "number" }, peer.role === "node" ? whole(peer.passed_audits) : "–")] : []),
       linkCell(peer, "upload"),
@@ -421,7 +443,7 @@ function drawPeers(run) {
       countedCell(peer)));
   const end = offset + run.peers.length;
   const columns = document.querySelectorAll("thead th:not([hidden])").length;
-  const absent = end >= run.peer_count ? run.absent.map((node) => absentRow(node, run, columns)) : []; // On the last page.
+  const absent = end >= run.peer_count ? run.absent.flatMap((node) => absentRows(node, run, columns)) : []; // On the last page.
   setRows("peers", [...present, ...absent]);
   setText("shown", describeShown(run));
   $("previous").hidden = $("next").hidden = run.peer_count <= PAGE_SIZE;
@@ -515,7 +537,7 @@ async function refresh() {
     if (offset && !run.peers.length) return turnTo(0);
     if (run.phase !== shownPhase) for (const feed of feeds) feed.due = 0; // The curves may have been cut.
     [shownPhase, ownLoop] = [run.phase, run.about.own_loop];
-    const parts = [drawIntroduction, drawStandstill, drawSummary, drawResult, drawAnswers, drawCompute, drawJoining, drawChanges, drawLeaderboard, drawSuspects, drawPeers, drawRounds, drawOperations];
+    const parts = [drawIntroduction, drawStandstill, drawJustLeft, drawSummary, drawResult, drawAnswers, drawCompute, drawJoining, drawChanges, drawLeaderboard, drawSuspects, drawPeers, drawRounds, drawOperations];
     for (const draw of parts) draw(run);
     await Promise.all(feeds.map((feed) => follow(feed, run)));
     $("offline").hidden = true;

@@ -2,6 +2,7 @@
 
 import contextlib
 import logging
+import re
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,11 @@ from atoll.protocol.watch.prompts import MAX_BYTES, MAX_TEXT, Prompt, Prompts, T
 PROMPTS_FILE = "prompts.json"
 """An observer answers only if it has this file. ``null`` in it stands for the default prompts."""
 ANSWERS_FILE = "answers.json"
+_UNREADABLE = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\ufffd]")
+"""Control codes, and the sign for bytes that form no character."""
+NOISE = "(random characters)"
+NOISE_SHARE = 0.2
+"""An answer is noise if more of its characters are unreadable. Random bytes give about half."""
 
 
 class Answer(msgspec.Struct, frozen=True):
@@ -102,11 +108,17 @@ def shown_answers(answers: Answers | None, outer_step: int) -> dict[str, Any] | 
         texts = {
             "prompt": _as_text(answer.prompt.content),
             "reference": answer.prompt.reference,
-            "first": answer.first,
-            "current": answer.current,
+            "first": answer.first and _unless_noise(answer.first),
+            "current": _unless_noise(answer.current),
         }
         rows.append({name: text and readable(text.strip())[:MAX_TEXT] for name, text in texts.items()})
     return {"outer_step": answers.outer_step, "rows": rows}
+
+
+def _unless_noise(answer: str) -> str:
+    """Replace what an untrained model writes. One unreadable character can be that at which an answer was cut."""
+    unreadable = len(_UNREADABLE.findall(answer))
+    return NOISE if unreadable > max(NOISE_SHARE * len(answer), 2) else answer
 
 
 def _as_text(content: str | tuple[Turn, ...]) -> str:

@@ -10,6 +10,7 @@ from itertools import pairwise
 import numpy as np
 
 from atoll.protocol.rules.manifest import Manifest
+from atoll.protocol.rules.phases import phase_of
 from atoll.protocol.rules.schedules import holds_peak
 
 from ..recruiting import has_own_loop
@@ -26,6 +27,10 @@ FEWEST_IN_MEAN = 6
 """The evaluations that a fifth of a curve needs to be smoothed."""
 MEAN_SAMPLES = 101
 """The evenly spaced steps whose losses make such a mean. The evaluations themselves may have gaps."""
+SCHEDULE_POINTS = 41
+EVEN = (1.0, 1.0)
+"""The result of :func:`relative_falls` for a run whose length has not changed."""
+NEARLY_EVEN = 0.9
 EXTENSION_OVER_FOURTH = 3
 EXTENSION_OVER_LAST = 6
 """Under a linear decay, the rates of an extension by half add up to less than 25 % of the run's, and those of the run's
@@ -48,6 +53,37 @@ def restart_of(manifest: Manifest) -> int:
     if not is_restarted or not isinstance(start, float) or start < RESTART:
         return 0
     return round(start * manifest.regular_steps)
+
+
+def schedule_of(manifest: Manifest) -> tuple[Point, ...]:
+    """Return about how much of its schedule a run has passed at some outer steps. Only the differences have a meaning.
+
+    A run that is shortened passes the rest of its schedule faster.
+    """
+    last_step = manifest.regular_steps
+    steps = np.linspace(0, last_step, SCHEDULE_POINTS).round()
+    passed = np.zeros(SCHEDULE_POINTS)
+    end = last_step
+    for phase in reversed(phase_of(manifest).line):
+        settings = phase.manifest
+        start = round(float(settings.inner.get("schedule_start", 0)) * settings.regular_steps)
+        if start < min(end, settings.regular_steps):
+            per_step = (1 - float(settings.inner.get("schedule_done", 0))) / (settings.regular_steps - start)
+            passed += per_step * (steps.clip(start, end) - start)
+            end = start
+    return tuple(zip(map(int, steps), map(float, passed), strict=True))
+
+
+def relative_falls(schedule: Sequence[Point], points: Sequence[Point]) -> tuple[float, float]:
+    """Return how far the schedule has advanced in the third and fourth fifth of a curve, as shares of the last fifth.
+
+    They are at most 1. Shortening a run of 490 steps to 145 at step 133 makes both about 0.08.
+    """
+    if not schedule:
+        return EVEN
+    fifths = np.linspace(points[0][0], points[-1][0], 6)
+    third, fourth, last = np.diff([loss_at(schedule, step) for step in fifths[2:]]).tolist()
+    return (min(third / last, 1.0), min(fourth / last, 1.0)) if last > 0 else EVEN
 
 
 def loss_at(points: Sequence[Point], step: float) -> float:
@@ -74,23 +110,26 @@ def smoothed_fifths(points: Sequence[Point]) -> list[float]:
     return [*found, losses[-1]]
 
 
-def expected_gain(losses: Sequence[float], decay: Decay) -> float:
+def expected_gain(losses: Sequence[float], decay: Decay, falls: tuple[float, float] = EVEN) -> float:
     """Return about how far more training would lower the loss.
 
     Args:
         losses: The loss after each fifth of the run.
         decay: How the learning rate has fallen.
+        falls: The result of :func:`relative_falls`.
     """
     second, third, fourth, last = (before - after for before, after in pairwise(losses))
     if decay == "none":
         return last
     if decay == "late":
         return min((third + fourth) / 2, EXTENSION_OVER_FOURTH * fourth)
-    # The noise is proportional to the rate, so each fifth removes at least as much as the last, which learns little.
+    # The noise is proportional to the rate, and the last fifth learns little, so it shows how much a fall removes.
     most_noise = MAX_NOISE * abs(losses[-1])
     noise = min(last, most_noise)
-    estimates = [(third + fourth) / 2 - noise, EXTENSION_OVER_FOURTH * (fourth - noise), EXTENSION_OVER_LAST * last]
-    if fourth < most_noise:
+    third_learnt = third - falls[0] * noise
+    fourth_learnt = fourth - falls[1] * noise
+    estimates = [(third_learnt + fourth_learnt) / 2, EXTENSION_OVER_FOURTH * fourth_learnt, EXTENSION_OVER_LAST * last]
+    if fourth < most_noise and min(falls) > NEARLY_EVEN:
         # A cosine falls little at its end, but equally far in these two fifths, so their noise cancels.
         estimates.append((second - fourth) / 2)
     return min(estimates)

@@ -10,6 +10,8 @@ from ..audits import Audits
 from ..compute.use import ComputeUse
 from ..updates import PeerRow, PhaseRow
 
+SERVER_NAMES = ("archive", "bootstrap")
+"""The names that a server gives itself in its records."""
 LIVE = ("training", "averaging", "waiting")
 """The states of nodes that count towards the quorum."""
 STARTING = ("starting", "joining")

@@ -48,6 +48,21 @@ def test_throughput_and_finish_follow_from_recent_steps(board):
     assert board.view()["tokens_per_second"] == 2
     board.apply(Update(PEERS[:1]))
     assert (board.view()["state"], board.view()["eta_seconds"]) == ("waiting", None)
+    board.now += 3
+    board.apply(Update(PEERS))
+    assert board.view()["tokens_per_second"] == 20, "the outage is over, and the finish counts on this speed"
+
+
+def test_a_node_that_leaves_a_training_run_is_news_for_an_hour(board):
+    server = peer(9, name="archive", state="observing", is_observer=True)
+    board.apply(steps(1, 5, [*PEERS, peer(2)]))
+    board.now += 30
+    board.apply(Update([*PEERS, server]))
+    assert [(node["name"], node["share"]) for node in board.view()["just_left"]] == [("node-2", 0.333333)]
+    assert board.view()["peers"][-1]["name"] == "server"
+    board.now += 3601
+    board.apply(Update(PEERS))
+    assert board.view()["just_left"] == []
 
 
 @pytest.mark.parametrize(

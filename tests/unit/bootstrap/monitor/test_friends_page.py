@@ -47,7 +47,7 @@ def test_a_friend_finds_what_they_need_from_before_the_start_until_the_link_chan
     secret = new_secret()
     with chromium() as browser, MonitorProcess(FRIENDS, tmp_path, lock=Lock(secret, "invitation")) as monitor:
         visitor = Visitor(browser, monitor, tmp_path, secret)
-        for check in (before_training, joining, training, losing_a_node, stopping_and_resuming):
+        for check in (before_training, joining, training, on_a_phone, losing_a_node, stopping_and_resuming):
             check(visitor, visitor.page)
         assert visitor.problems == []
 
@@ -123,13 +123,28 @@ def training(visitor, page):
     assert (curve(), page.is_checked("#log-scale")) == (linear, False), "a restored tick may come after the drawing"
 
 
+def on_a_phone(visitor, page):
+    """A node that the quorum does not need leaves, and comes back."""
+    page.set_viewport_size({"width": 360, "height": 700})
+    visitor.show(Update([*NODES, peer(3, name="cleo", reachable=None)]), "#peers :text('connected')")
+    visitor.show(Update(NODES), "#just-left bdi")
+    assert page.inner_text("#just-left").startswith("cleo has left (")
+    advice = page.locator("#peers .advice p").bounding_box()
+    assert advice["x"] + advice["width"] <= 360
+    page.set_viewport_size({"width": 1200, "height": 800})
+    visitor.show(Update([*NODES, peer(3, name="cleo")]), "#peers tr:has-text('cleo') :text('direct')")
+    assert page.is_hidden("#just-left")
+
+
 def losing_a_node(visitor, page):
     visitor.show(Update([NODES[0], OBSERVER]), "#left bdi")
-    assert page.inner_text("#standstill").startswith("Training has stopped. <b>bob</b> has left (")
+    assert page.inner_text("#standstill").startswith("Training has stopped. ")
+    assert "<b>bob</b> has left (" in page.inner_text("#left")
     assert "start it again" in page.inner_text("#standstill-advice")
     page.fill("#search", "BOB")
     page.wait_for_selector("#shown:text-is('1 node offline')")
     assert page.inner_text("#peers").split()[:2] == ["<b>bob</b>", "offline"]
+    assert "50.0%" in page.inner_text("#peers")
     page.fill("#search", "")
 
 
@@ -142,3 +157,8 @@ def stopping_and_resuming(visitor, page):
     resume = PhaseRow(2, "2", "running", "resume", 20, 4000, time.time(), "resumed")
     visitor.show(Update([OBSERVER], phases=[stop, resume]), "#standstill")
     assert "The nodes exited when the run ended" in page.inner_text("#standstill")
+    pause = PhaseRow(3, "3", "paused", "pause", 20, 4000, time.time(), "paused")
+    extend = PhaseRow(4, "4", "running", "extend", 20, 4000, time.time(), "extended")
+    renewal = PhaseRow(5, "5", "paused", "pause", 20, 4000, extend.time, "remains paused", renews_halt=True)
+    visitor.show(Update([OBSERVER], phases=[stop, resume, pause, extend, renewal]), "#phases :text('extended')")
+    assert page.locator("#phases bdi").all_inner_texts() == ["extended; remains paused", "paused", "resumed", "stopped"]

@@ -100,6 +100,18 @@ def test_an_upgrade_lists_no_retired_field_and_is_new_data_if_its_samples_differ
     assert row.has_new_data == has_new_data
 
 
+def test_a_change_during_a_pause_does_not_pause_the_run_again():
+    first = manifest().sign(OWNER)
+    newest, bases = Phase.first_of(first), [base_at(first, GENESIS, bytes(32), 0, 0)]
+    longer = first.replace(budget={"rounds": 20})
+    summaries = []
+    for number, (kind, now) in enumerate([("pause", 1), ("extend", 9), ("pause", 9), ("resume", 20), ("pause", 20)]):
+        signed = newest.next_transition(kind, bases, now=now, settings=longer if kind == "extend" else None)
+        newest = newest.followed_by(signed, bytes([number]) * 32)
+        summaries.append(phase_row(newest).summary.partition(" at ")[0])
+    assert summaries == ["paused", "extended", "remains paused", "resumed", "paused"]
+
+
 def test_a_changed_mixture_is_new_data():
     first = manifest(data={"weights": "9,1"}).sign(OWNER)
     start, bases = Phase.first_of(first), [base_at(first, GENESIS, bytes(32), 0, 0)]

@@ -8,10 +8,14 @@ from atoll.bootstrap.monitor.history import History
 from atoll.bootstrap.monitor.verdict import verdict_of
 from atoll.node.models.config import InnerConfig
 from atoll.node.training.schedule import continue_schedule, rate
+from atoll.protocol.rules.phases import Phase, base_at
 from atoll.protocol.status.results.epochs import may_teach_facts, read_epoch, read_epoch_limit, write_epoch
+from atoll.protocol.status.series import METRIC
 from atoll.protocol.status.service import describe_run
-from atoll.protocol.status.updates import PhaseRow
+from atoll.protocol.status.updates import About, PhaseRow
+from atoll.protocol.wire.messages import Head
 from tests.simulated.swarm import manifest
+from tests.simulated.tickets import OWNER
 
 ROUNDS, WORDS, BATCH = 20, 48, 192
 FALLING = [4.0, 3.0, 2.2, 1.6, 1.3, 1.2]
@@ -81,6 +85,41 @@ def test_only_a_run_that_an_extension_improves_is_told_to_extend(decay, steps, s
 def test_one_high_evaluation_does_not_hide_that_the_loss_still_falls():
     losses = np.interp(range(max(RECORDED) + 1), list(RECORDED), list(RECORDED.values())).tolist()
     assert judge(run_with(max(RECORDED), decay="linear", final_lr=0.0), losses).trend == "falling"
+
+
+def shortened(rounds, outer_step, to):
+    """Return the description of a run with a linear decay that was shortened at an outer step."""
+    inner = {"decay": "linear", "final_lr": 0.0}
+    first = manifest().replace(inner=inner, budget={"rounds": rounds}).sign(OWNER)
+    shorter = first.replace(budget={"rounds": to})
+    shorter = shorter.replace(inner=inner | continue_schedule(first, shorter, outer_step))
+    start = Phase.first_of(first)
+    head = Head(id=bytes(range(32)), height=outer_step, round=outer_step, outer_step=outer_step, weight=outer_step)
+    signed = start.next_transition("set", [base_at(first, head, bytes(32), outer_step, 0)], now=1, settings=shorter)
+    return describe_run(start.followed_by(signed, bytes(32)).manifest, "ADDRESS")
+
+
+@pytest.mark.parametrize(
+    ("losses", "trend"),
+    [([2.376, 2.280, 2.225, 2.191, 2.111], "falling"), ([2.212, 2.205, 2.198, 2.191, 2.111], "level")],
+)
+def test_the_steep_end_of_a_shortened_run_does_not_hide_what_it_learnt_before(losses, trend):
+    curve = np.interp(range(146), [0, 10, 29, 58, 87, 116, 133, 145], [5.5, 2.6, *losses[:4], 2.18, losses[4]]).tolist()
+    assert judge(shortened(490, 133, to=145), curve).trend == trend
+    assert judge(run_with(145, decay="linear", final_lr=0.0), curve).trend == "level"
+
+
+@pytest.mark.parametrize("name", ["validation_loss", "eval_loss"])
+def test_the_validation_loss_that_a_loop_logs_is_judged(name):
+    run = replace(run_with(5), about=About(own_loop=True), decay="none")
+    history = History(None, run.run_id)
+    for step, loss in enumerate([3.0, 1.5, 1.0, 1.1, 1.2, 1.3]):
+        history.set_loss(False, step, FALLING[step])
+        history.curves.set(f"{METRIC}{name}", step, loss)
+    verdict = verdict_of(run, history.curves, (), (), 5)
+    history.close()
+    assert verdict.trend == "risen"
+    assert "since outer step 2" in verdict.text
 
 
 def test_a_loss_near_zero_has_nothing_left_to_gain():

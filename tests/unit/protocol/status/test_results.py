@@ -193,3 +193,9 @@ def test_only_the_owner_replaces_the_prompts(tmp_path):
 
     network.run(main())
     assert answers.read_prompts(tmp_path / "observer") == prompts
+
+
+def test_the_random_bytes_of_an_untrained_model_are_not_spelt_out():
+    noise = bytes(range(0, 256, 3)).decode(errors="replace")
+    (row,) = answers.shown_answers(Answers(1, [Answer(Prompt("Once"), noise, "a t\ufffd")]), 1)["rows"]
+    assert (row["first"], row["current"]) == ("(random characters)", "a t\ufffd")
