@@ -10,7 +10,7 @@ from statistics import median_high
 
 import msgspec
 
-from .look import Look, Standard
+from .look import MOST_DEMANDED, Look, Standard
 
 LARGE = 2
 """A claim is large above this multiple of the others' median. A member that has missed a round brings about as much."""
@@ -19,7 +19,11 @@ FADING = 0.95
 LEAST_LEVEL = 0.5
 """The share of the provable z below which the rows count as missing. An eighth of the claimed rows gives 0.37."""
 RECOVERED_LEVEL = 0.7
-"""The share from which they count as found again. It is higher, because a pass then confirms all the excess."""
+"""The share from which they count as found again. It is higher, because one look then confirms all the excess."""
+MOST_PROVABLE = MOST_DEMANDED / LEAST_LEVEL
+"""Honest work on a large claim can stay far below a higher prediction, as with a z of 5 where 8 was predicted."""
+FEWEST_LOOKS = 3
+"""Fewer looks are never short. One at honest work can miss most rows, especially in the warm-up."""
 LEAST_SHORTFALL = 3.0
 """The standard deviations by which missing rows must fall short, so that chance is no reason."""
 
@@ -45,7 +49,8 @@ class LargeClaims(msgspec.Struct):
     confirmed: int = 0
     """The part of it that is credited for good."""
     looks: int = 0
-    has_passed: bool = False
+    was_found: bool = False
+    """Whether any of them has shown the work."""
     reached: float = 0.0
     provable: float = 0.0
     """This and ``reached`` are fading sums of z."""
@@ -54,23 +59,23 @@ class LargeClaims(msgspec.Struct):
     is_short: bool = False
     """Whether the looks together have clearly found too little, and have not made up for it."""
 
-    def note_look(self, look: Look, standard: Standard, *, has_passed: bool) -> None:
+    def note_look(self, look: Look, standard: Standard, *, is_found: bool) -> None:
         """Add a look at a large claim."""
         self.looks += 1
-        self.has_passed |= has_passed
+        self.was_found |= is_found
         if standard.provable <= 0:
             return
         self.reached = FADING * self.reached + look.z
-        self.provable = FADING * self.provable + standard.provable
+        self.provable = FADING * self.provable + min(standard.provable, MOST_PROVABLE)
         self.variance = FADING**2 * self.variance + 1
         is_clear = self.provable - self.reached > LEAST_SHORTFALL * math.sqrt(self.variance)
-        if is_clear and self.reached < LEAST_LEVEL * self.provable:
+        if self.looks >= FEWEST_LOOKS and is_clear and self.reached < LEAST_LEVEL * self.provable:
             self.is_short = True
         elif self.reached >= RECOVERED_LEVEL * self.provable:
             self.is_short = False
 
-    def note_pass(self, excess: int) -> None:
-        """Confirm the ``excess`` that had been counted by a commit in which the member has passed."""
+    def confirm(self, excess: int) -> None:
+        """Confirm the ``excess`` that had been counted by a commit in which a look has shown the member's work."""
         if not self.is_short:
             self.confirmed = min(excess, self.excess)
 
@@ -80,5 +85,5 @@ class LargeClaims(msgspec.Struct):
         A confirmed member keeps what it claims until the next look, because a run can end at any time. So does one
         that the auditor has not come to yet.
         """
-        is_open = self.is_short or (self.looks > 0 and not self.has_passed)
+        is_open = self.is_short or (self.looks > 0 and not self.was_found)
         return max(min(excess, self.excess) - self.confirmed, 0) if is_open else 0

@@ -13,7 +13,7 @@ from atoll.protocol.wire.messages import encode
 
 from .claims import excess_of
 from .collection import Delivery
-from .findings import NAMED_AT, Findings, Verdict, share_found, weigh
+from .findings import NAMED_AT, Findings, Verdict, share_found, shows_work, weigh
 from .keeper import AuditKeeper
 from .look import Look
 from .old_findings import OldFindings
@@ -131,8 +131,8 @@ class Judge:
         if record.passed < needed and findings.unpassed < NEW_LOOKS:
             return 1 + (record.passed if findings.looks else PASSES_FOR_TRUST)
         claims = findings.large_claims
-        if claims.excess > claims.confirmed and 0 < claims.looks < NEW_LOOKS and not claims.has_passed:
-            return 1.0  # Its credit waits for a pass.
+        if claims.excess > claims.confirmed and 0 < claims.looks < NEW_LOOKS and not claims.was_found:
+            return 1.0  # Its credit waits for a look that finds its work.
         return 0.5 if 0 < findings.unconfirmed <= FOLLOW_UPS else 0.0
 
     def candidate(self, peer: str, manifest: Manifest, claimed_rows: int, compared_values: int) -> Candidate:
@@ -244,11 +244,11 @@ class Judge:
     def _weigh_claim(self, member: Examined, verdict: Verdict) -> int:
         """Add a look to the evidence on a member's large claims, and return the tokens that are not credited yet."""
         claims = self._findings[member.peer].large_claims
-        has_passed = verdict.outcome == "passed"
+        is_found = shows_work(member.look, verdict.standard)  # A pass asks more of a stranger, since it earns trust.
         if member.excess.is_large:
-            claims.note_look(member.look, verdict.standard, has_passed=has_passed)
-        if has_passed:
-            claims.note_pass(member.excess.total)
+            claims.note_look(member.look, verdict.standard, is_found=is_found)
+        if is_found:
+            claims.confirm(member.excess.total)
         return min(claims.withheld(member.excess.total), member.credited)
 
     def _next_record(

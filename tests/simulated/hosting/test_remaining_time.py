@@ -9,17 +9,44 @@ from atoll.bootstrap.monitor.board import Board
 from atoll.bootstrap.monitor.history import History
 from atoll.protocol.status.poller import Poller
 from atoll.protocol.status.service import describe_run
+from atoll.protocol.watch.feed import Feed
+from tests.support.patching import override
 
 from ...sim.signer import FastSigner
 from ..swarm import Swarm, manifest
 
 ROUNDS = 30
-OUTAGE = 90.0
+OUTAGE = 60.0
+
+
+class WatchedSwarm(Swarm):
+    """Its peers answer a monitor, as nodes do."""
+
+    def __post_init__(self):
+        super().__post_init__()
+        self.feeds = {}
+
+    def _life(self, name, transport, trains, theta0=None):
+        life = super()._life(name, transport, trains, theta0)
+        feed = self.feeds[name] = Feed(transport, life.peer.store, lambda peer: True, name=name)
+        run = life.peer.run
+
+        async def watched_run():
+            await feed.start()
+            await run()
+
+        override(life.peer, "run", watched_run)
+        return life
+
+    def _event(self, name, event, fields):
+        super()._event(name, event, fields)
+        if name in self.feeds:
+            self.feeds[name].on_event({"event": event, **fields})
 
 
 @pytest.mark.slow
 def test_the_remaining_time_foretells_the_end_and_fits_the_speed_also_just_after_an_outage():
-    swarm = Swarm(manifest(budget={"rounds": ROUNDS}), seed=1, steps={"p0": 0.25, "p1": 0.25})
+    swarm = WatchedSwarm(manifest(budget={"rounds": ROUNDS}), seed=1, steps={"p0": 0.25, "p1": 0.25})
     swarm.add("p0")
     swarm.add("p1")
     now = swarm.network.loop.time
@@ -46,7 +73,7 @@ def test_the_remaining_time_foretells_the_end_and_fits_the_speed_also_just_after
         swarm.restart("p1")
         visits = [await until(lambda view: view["state"] == "training")]
         visits += [await until(lambda view, step=step: view["outer_step"] >= step) for step in (14, 22)]
-        await until(lambda view: view["state"] == "finished")
+        await until(lambda view: swarm.best.outer_step == ROUNDS)
         return visits
 
     visits = swarm.network.run(main())

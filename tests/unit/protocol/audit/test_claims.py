@@ -12,11 +12,11 @@ EXCESS = 700
 def after_look(claims, z, provable=4.0):
     """Add a round with a look, and return the tokens that are then withheld."""
     claims.excess += EXCESS
-    has_passed = z >= TELLING or provable < TELLING
+    is_found = z >= TELLING or provable < TELLING
     look = Look(40, 10, z, provable, 15.0, is_aligned_if_honest=False)
-    claims.note_look(look, Standard(provable, provable, must_align=False), has_passed=has_passed)
-    if has_passed:
-        claims.note_pass(claims.excess)
+    claims.note_look(look, Standard(provable, provable, must_align=False), is_found=is_found)
+    if is_found:
+        claims.confirm(claims.excess)
     return claims.withheld(claims.excess)
 
 
@@ -32,7 +32,17 @@ def test_an_excess_waits_from_the_first_look_until_a_pass_and_then_outlasts_a_po
     assert [after_look(claims, z) for z in (2.0, 2.2, 4.0, 2.0)] == [2 * EXCESS, 3 * EXCESS, 0, 0]
 
 
-@pytest.mark.parametrize("provable", [1.5, 3.0, 5.0])
+@pytest.mark.parametrize(
+    ("zs", "withheld_rounds"),
+    [([1.29, 5.17, 6.35, 5.0], [1, 0, 0, 0]), ([-0.6, 1.98, 1.75, 0.81, 2.82, 1.38], [1, 2, 3, 4, 5, 6])],
+    ids=["eight times as fast", "an eighth of the rows"],
+)
+def test_the_recorded_looks_at_a_real_learner_tell_a_fast_member_from_a_lazy_one(zs, withheld_rounds):
+    claims = LargeClaims()
+    assert [after_look(claims, z, provable=8.0) / EXCESS for z in zs] == withheld_rounds
+
+
+@pytest.mark.parametrize("provable", [1.5, 3.0, 4.0])
 def test_lucky_passes_do_not_confirm_an_eighth_of_the_work_and_chance_costs_honest_work_nothing(provable):
     def withheld_share(level, seed):
         claims = LargeClaims()
