@@ -10,8 +10,9 @@ from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
 from atoll.node.hub.access import cache_home
-from atoll.protocol.base.disk import disk_error, replace_file, sync_file
+from atoll.protocol.base.disk import disk_error, replace_file
 from atoll.protocol.base.errors import DiskFull
+from atoll.protocol.base.filesystem import sync_file
 from atoll.protocol.base.private_files import make_private_folder
 
 from .schedule import Part

@@ -58,19 +58,19 @@ class ShardCounter(ShardTokenizer):
         return self._source(member)
 
 
-class _Rows(NamedTuple):
+class _Shard(NamedTuple):
     """What preparing has found out about a shard."""
 
     files: set[int]
-    count: int
+    rows: int
     size: int
 
-    def resembles(self, other: _Rows) -> bool:
-        is_alike = math.isclose(self.size * other.count, other.size * self.count, rel_tol=LIKE_ROWS)
+    def resembles(self, other: _Shard) -> bool:
+        is_alike = math.isclose(self.size * other.rows, other.size * self.rows, rel_tol=LIKE_ROWS)
         return self.files == other.files and is_alike
 
 
-def _rows_of_shards(source: Survey) -> dict[int, _Rows]:
+def _rows_of_shards(source: Survey) -> dict[int, _Shard]:
     """Describe the prepared training shards that may be estimated, by their numbers in the whole index."""
     files = source.selection.files
     pieces = {piece.digest: piece for file in files if file.prepared for piece in file.prepared.pieces}
@@ -82,7 +82,7 @@ def _rows_of_shards(source: Survey) -> dict[int, _Rows]:
         has_ids = any("input_ids" in (files[member.number].column or "") for member in members)
         if own and number in source.example_shards and shard.parts == 1 and not shard.is_validation and not has_ids:
             count, size = sum(piece.rows for piece in own), sum(piece.content_size for piece in own)
-            rows[source.first_shard + number] = _Rows({member.number for member in members}, count, size)
+            rows[source.first_shard + number] = _Shard({member.number for member in members}, count, size)
     return rows if sum(shard.size for shard in rows.values()) > COUNTED_LOCAL_BYTES else {}
 
 
@@ -241,11 +241,11 @@ def count_source(
         )
 
 
-def _scaled(tally: Tally, counted: _Rows, rows: _Rows) -> Tally:
+def _scaled(tally: Tally, counted: _Shard, shard: _Shard) -> Tally:
     """Estimate a shard from the tally of a counted one. It gets rather too many sequences, but none without a row."""
-    estimate = tally.scaled(rows.size / counted.size)
-    factor = MARGIN * max(rows.size / counted.size, rows.count / counted.count)
-    estimate.sequences = min(math.ceil(factor * tally.sequences), rows.count)
+    estimate = tally.scaled(shard.size / counted.size)
+    factor = MARGIN * max(shard.size / counted.size, shard.rows / counted.rows)
+    estimate.sequences = min(math.ceil(factor * tally.sequences), shard.rows)
     return estimate
 
 

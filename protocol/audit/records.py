@@ -3,7 +3,7 @@
 from typing import Annotated, Literal
 
 import msgspec
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from atoll.protocol.wire.anchor import Verifier
 from atoll.protocol.wire.identity import Signer
@@ -129,14 +129,14 @@ class UnconfirmedRecord(TrackRecord, frozen=True):
 def as_signed(record: TrackRecord) -> TrackRecord:
     """Return the form in which a record is signed and sent."""
     if isinstance(record, UnconfirmedRecord):
-        return ShortRecord(**asdict(record) | {"phase": UNCONFIRMED + record.phase})
+        return replace(ShortRecord(**asdict(record)), phase=UNCONFIRMED + record.phase)
     return record
 
 
 def from_signed(record: TrackRecord) -> TrackRecord:
     """Undo :func:`as_signed`."""
     if isinstance(record, ShortRecord) and record.phase >= UNCONFIRMED and not record.is_named:
-        return UnconfirmedRecord(**asdict(record) | {"phase": record.phase - UNCONFIRMED})
+        return replace(UnconfirmedRecord(**asdict(record)), phase=record.phase - UNCONFIRMED)
     return record
 
 

@@ -359,7 +359,7 @@ class Reader:
                 self.report.see_system_prompt(row.system_prompt)
                 yield Chunk(example=row)
             elif isinstance(row, dict) or (isinstance(row, list) and is_turns(row)):
-                cells = cells_of(row) if isinstance(row, dict) else {"messages": row}
+                cells: dict[str, Any] = cells_of(row) if isinstance(row, dict) else {"messages": row}
                 if is_json and isinstance(cells.get(answer), bool):
                     cells[answer] = "true" if cells[answer] else "false"
                 for example in _examples_in(cells, roles, self.report):
