@@ -11,7 +11,7 @@ from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.anchor import Verifier
 from atoll.protocol.wire.messages import encode
 
-from .records import Activity, ShortRecord, Signed, TrackRecord, UnconfirmedRecord, from_signed, in_full
+from .records import Activity, ShortRecord, Signed, TrackRecord, UnconfirmedRecord, in_full
 
 FOLDER = "audits"
 FILE = "records"
@@ -109,8 +109,8 @@ class AuditBook:
         last_phases = {earlier.manifest.audit.auditor: earlier.number for earlier in phase.line}
         records = {}
         for peer, signed in self._signed.items():
-            if isinstance(signed.record, TrackRecord):
-                record = from_signed(signed.record)
+            record = signed.record
+            if isinstance(record, TrackRecord):
                 counting = range(pardons.get(peer, 0), last_phases.get(signed.auditor, -1) + 1)
                 is_void = record.is_named and record.failed[-1].phase not in counting
                 is_void |= isinstance(record, ShortRecord | UnconfirmedRecord) and record.phase not in counting

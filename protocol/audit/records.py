@@ -3,7 +3,6 @@
 from typing import Annotated, Literal
 
 import msgspec
-from msgspec.structs import asdict, replace
 
 from atoll.protocol.wire.anchor import Verifier
 from atoll.protocol.wire.identity import Signer
@@ -16,8 +15,6 @@ PASSES_FOR_TRUST = 3
 """The passes that end a stranger's trial. With fewer, a cheat gains new identities faster than it loses old ones."""
 WITHHELD_LIMIT = 3
 """A reducer that has withheld its evidence in so many audits in a row gets no more partitions."""
-UNCONFIRMED = 1 << 32
-"""What is added to the phase of a signed :class:`ShortRecord` that stands for an :class:`UnconfirmedRecord`."""
 
 Score = Annotated[float, msgspec.Meta(ge=-2, le=2)]
 Cause = Literal["replay", "foreign", "repeated", "tokens"]
@@ -114,30 +111,16 @@ class ShortRecord(TrackRecord, frozen=True, tag="short"):
         )
 
 
-class UnconfirmedRecord(TrackRecord, frozen=True):
+class UnconfirmedRecord(TrackRecord, frozen=True, tag="unconfirmed"):
     """The record of a member that claims far more than the others, while no audit confirms that. It is no finding."""
 
-    share: float = 1.0
+    share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 1.0
     """The share of all its tokens for which it is credited."""
-    phase: int = 0
+    phase: Natural = 0
     """The phase of its last look. A later pardon voids the share."""
 
     def credited(self, tokens: int) -> int:
         return round(self.share * tokens)
-
-
-def as_signed(record: TrackRecord) -> TrackRecord:
-    """Return the form in which a record is signed and sent."""
-    if isinstance(record, UnconfirmedRecord):
-        return replace(ShortRecord(**asdict(record)), phase=UNCONFIRMED + record.phase)
-    return record
-
-
-def from_signed(record: TrackRecord) -> TrackRecord:
-    """Undo :func:`as_signed`."""
-    if isinstance(record, ShortRecord) and record.phase >= UNCONFIRMED and not record.is_named:
-        return replace(UnconfirmedRecord(**asdict(record)), phase=record.phase - UNCONFIRMED)
-    return record
 
 
 def in_full(record: TrackRecord) -> TrackRecord:
@@ -165,7 +148,7 @@ class Activity(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fiel
 class Signed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """A record with its auditor's signature. Of two about the same peer, the one with the higher serial counts."""
 
-    record: TrackRecord | ShortRecord | Activity
+    record: TrackRecord | ShortRecord | UnconfirmedRecord | Activity
     auditor: Peer
     serial: Natural
     """The Unix time of signing in milliseconds, raised if necessary so that each record has a higher one."""
@@ -182,8 +165,6 @@ class Signed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
 
 def sign_record(run_id: bytes, record: TrackRecord | Activity, serial: int, auditor: Signer) -> Signed:
     """Sign a record for the run whose address has this id."""
-    if isinstance(record, TrackRecord):
-        record = as_signed(record)
     return Signed(record, auditor.peer_id, serial, auditor.sign(_signed_bytes(run_id, record, serial)))
 
 
