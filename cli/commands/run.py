@@ -376,9 +376,14 @@ def audit(
     if off and (auditor is not None or remove):
         raise UsageError("--off lets nobody audit; leave out --auditor and --remove")
     from atoll.organiser.steering.audits import describe_audits, propose_audits, read_audits
+    from atoll.protocol.watch.hosted_links import owners_key
+
+    async def read(found: str, folder: Path, timeout: float, *, quiet: bool) -> dict[str, Any]:
+        file = owners_key(key, found)
+        has_key = file != DEFAULT_KEY or file.exists()
+        return await read_audits(found, folder, timeout, quiet=quiet, key=file if has_key else None)
 
     if auditor is None and remove is None and not off:
-        read = partial(read_audits, key=key if key != DEFAULT_KEY or key.exists() else None)
         return _show(read, describe_audits, address, timeout, as_json=json)
     options = _SteerOptions(address, key, yes=yes, dry_run=dry_run, json=json, timeout=timeout, wait=wait)
     return _steer(options, partial(propose_audits, auditor=auditor, remove=remove, off=off))

@@ -38,3 +38,15 @@ def test_a_missing_key_is_that_of_the_named_run(tmp_path):
 def test_every_command_that_signs_reads_that_key(command, tmp_path, capsys):
     assert run([*command.format(SECOND).split(), "--key", "owner.key"])  # The file is empty, so nothing is dialled.
     assert str(tmp_path / "second" / KEY) in capsys.readouterr().err
+
+
+def test_the_findings_of_audits_are_read_with_that_key_if_there_is_one(tmp_path, monkeypatch):
+    keys = []
+
+    async def read_audits(*_, key, **__):
+        keys.append(key)
+        return {}
+
+    monkeypatch.setattr("atoll.organiser.steering.audits.read_audits", read_audits)
+    assert [run(["run", "audit", address, "--json"]) for address in (SECOND, FOREIGN)] == [0, 0]
+    assert keys == [tmp_path / "second" / KEY, None]
