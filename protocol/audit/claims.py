@@ -24,6 +24,8 @@ MOST_PROVABLE = MOST_DEMANDED / LEAST_LEVEL
 """Honest work on a large claim can stay far below a higher prediction, as with a z of 5 where 8 was predicted."""
 FEWEST_LOOKS = 3
 """Fewer looks are never short. One at honest work can miss most rows, especially in the warm-up."""
+FEWEST_MISSES = 2
+"""The looks that must have missed the work before an excess waits. A short run may have only the one in its warm-up."""
 LEAST_SHORTFALL = 3.0
 """The standard deviations by which missing rows must fall short, so that chance is no reason."""
 
@@ -83,7 +85,7 @@ class LargeClaims(msgspec.Struct):
         """Return how much of the ``excess`` that had been counted by a commit is not credited.
 
         A confirmed member keeps what it claims until the next look, because a run can end at any time. So does one
-        that the auditor has not come to yet.
+        that has had fewer than :data:`FEWEST_MISSES` looks.
         """
-        is_open = self.is_short or (self.looks > 0 and not self.was_found)
+        is_open = self.is_short or (self.looks >= FEWEST_MISSES and not self.was_found)
         return max(min(excess, self.excess) - self.confirmed, 0) if is_open else 0

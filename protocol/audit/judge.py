@@ -132,7 +132,7 @@ class Judge:
             return 1 + (record.passed if findings.looks else PASSES_FOR_TRUST)
         claims = findings.large_claims
         if claims.excess > claims.confirmed and 0 < claims.looks < NEW_LOOKS and not claims.was_found:
-            return 1.0  # Its credit waits for a look that finds its work.
+            return 1.0  # Its credit depends on a look that finds its work.
         return 0.5 if 0 < findings.unconfirmed <= FOLLOW_UPS else 0.0
 
     def candidate(self, peer: str, manifest: Manifest, claimed_rows: int, compared_values: int) -> Candidate:

@@ -26,16 +26,20 @@ def test_only_a_claim_far_above_the_median_of_the_others_has_an_excess():
     assert excess_of({"a": 200, "b": 100}) == excess_of({"a": 800}) == {}
 
 
-def test_an_excess_waits_from_the_first_look_until_a_pass_and_then_outlasts_a_poor_look():
+def test_an_excess_waits_from_the_second_miss_until_a_pass_and_then_outlasts_a_poor_look():
     claims = LargeClaims(excess=EXCESS)
     assert claims.withheld(EXCESS) == 0
-    assert [after_look(claims, z) for z in (2.0, 2.2, 4.0, 2.0)] == [2 * EXCESS, 3 * EXCESS, 0, 0]
+    assert [after_look(claims, z) for z in (2.0, 2.2, 4.0, 2.0)] == [0, 3 * EXCESS, 0, 0]
 
 
 @pytest.mark.parametrize(
     ("zs", "withheld_rounds"),
-    [([1.29, 5.17, 6.35, 5.0], [1, 0, 0, 0]), ([-0.6, 1.98, 1.75, 0.81, 2.82, 1.38], [1, 2, 3, 4, 5, 6])],
-    ids=["eight times as fast", "an eighth of the rows"],
+    [
+        ([1.29, 5.17, 6.35, 5.0], [0, 0, 0, 0]),
+        ([1.7, 3.6, 3.5, 3.2], [0, 0, 0, 0]),
+        ([-0.6, 1.98, 1.75, 0.81, 2.82, 1.38], [0, 2, 3, 4, 5, 6]),
+    ],
+    ids=["eight times as fast", "the same with AdamW", "an eighth of the rows"],
 )
 def test_the_recorded_looks_at_a_real_learner_tell_a_fast_member_from_a_lazy_one(zs, withheld_rounds):
     claims = LargeClaims()
