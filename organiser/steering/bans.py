@@ -140,7 +140,7 @@ async def propose_unban(steering: Steering, wanted: Sequence[str]) -> Proposal:
     banned = phase.manifest.access.banned
     book = await steering.audit_book()
     records = (book or AuditBook()).records(phase)
-    named = [peer for peer, record in records.items() if record.can_be_pardoned]
+    named = [peer for peer, record in records.items() if record.has_lost_credit]
     remembered = await fetch_names(steering.client.transport, steering.bootstrap(), PATIENCE)
     names = {peer: remembered.get(peer, "") for peer in (*banned, *named)}
     hint = "`atoll run bans` lists the banned nodes"

@@ -23,7 +23,7 @@ from atoll.protocol.wire.messages import Body, Head
 
 from .allowance import Allowance
 from .collection import Collector, Contributions, halved
-from .judge import Examined, Excess, Judge
+from .judge import Examined, Judge
 from .keeper import AuditKeeper
 from .prober import Prober
 from .records import Cause
@@ -52,7 +52,6 @@ class _Round(NamedTuple):
     """What is false in each contributor's statement, if anything."""
     counted: dict[int, int]
     """The counted tokens of the members that have any, by roster index."""
-    excesses: dict[str, Excess]
     seen_at: float
 
     def claims(self, manifest: Manifest) -> dict[int, Claim]:
@@ -146,12 +145,10 @@ class Auditor:
             faults = self._samples.add(body)
             if body.chunks:
                 counted = {number: work.counted for number, work in enumerate(work_of(body, manifest)) if work.counted}
-                by_peer = {body.roster.peers[number]: tokens for number, tokens in counted.items()}
-                excesses = self._judge.note_claims(manifest, by_peer)
-                self._last = _Round(body, position.head, faults, counted, excesses, now)
+                self._last = _Round(body, position.head, faults, counted, now)
                 self._allowance.note_commit()
                 if self._keeper.has_asked:
-                    statements = {peer: faults.get(peer) for peer in by_peer}
+                    statements = {peer: faults.get(peer) for peer in (body.roster.peers[number] for number in counted)}
                     await self._judge.note_statements(manifest, body.outer_step, statements)
             position = position_of(body, commit_id)
 
@@ -248,10 +245,7 @@ class Auditor:
         seconds = self._transport.now() - began
         self._allowance.note_check(seconds, probes)
         self._retry.reset()
-        by_peer = {peers[number]: look for number, look in looks.items()}
-        examined = [
-            Examined(name, look, credited.get(name, 0), audited.excesses[name]) for name, look in by_peer.items()
-        ]
+        examined = [Examined(peers[number], look, credited.get(peers[number], 0)) for number, look in looks.items()]
         members = [peers[number] for number in claims]
         await self._judge.note_check(manifest, body.outer_step, members, examined, probes, seconds)
 

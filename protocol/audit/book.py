@@ -11,7 +11,7 @@ from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.anchor import Verifier
 from atoll.protocol.wire.messages import encode
 
-from .records import Activity, ShortRecord, Signed, TrackRecord, UnconfirmedRecord, in_full
+from .records import Activity, ShortRecord, Signed, TrackRecord, in_full
 
 FOLDER = "audits"
 FILE = "records"
@@ -113,7 +113,7 @@ class AuditBook:
             if isinstance(record, TrackRecord):
                 counting = range(pardons.get(peer, 0), last_phases.get(signed.auditor, -1) + 1)
                 is_void = record.is_named and record.failed[-1].phase not in counting
-                is_void |= isinstance(record, ShortRecord | UnconfirmedRecord) and record.phase not in counting
+                is_void |= isinstance(record, ShortRecord) and record.phase not in counting
                 records[peer] = in_full(record) if is_void else record
         return records
 

@@ -9,7 +9,6 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from .claims import LEAST_LEVEL, LargeClaims
 from .look import TELLING, UNRELATED, Look, Standard
 from .records import FailedAudit
 
@@ -26,6 +25,8 @@ FADING = 0.8
 """The weight of a member's earlier looks in its level, beside a new one."""
 OWN_LEVEL_AFTER = 3
 """The looks after which a member that has nobody to be compared with sets its own standard."""
+LEAST_LEVEL = 0.5
+"""The share of the others' level below which a stranger gets no pass. An eighth of the claimed rows gives 0.37."""
 SHOWN_FAILURES = 3
 REMEMBERED_SHARES = 64
 
@@ -59,7 +60,6 @@ class Findings(msgspec.Struct):
     """Those among them beside which another member has passed."""
     unconfirmed: int = 0
     """The looks with controls since the specific test has last found its work."""
-    large_claims: LargeClaims = msgspec.field(default_factory=LargeClaims)
 
     @property
     def suspicion(self) -> float:
@@ -194,7 +194,7 @@ def shows_work(look: Look, standard: Standard) -> bool:
     """Return whether a look earns a pass. Where the specific test says nothing, the general one is enough."""
     if standard.expected < TELLING:
         return look.is_aligned
-    return look.is_confirmed and not look.is_one_sided and general_evidence(look, standard) <= 0
+    return look.is_confirmed and general_evidence(look, standard) <= 0
 
 
 def comparable_level(look: Look, others: Iterable[Findings]) -> float | None:

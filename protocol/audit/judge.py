@@ -11,22 +11,12 @@ from atoll.protocol.membership.admission import TicketAdmission
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import encode
 
-from .claims import excess_of
 from .collection import Delivery
-from .findings import NAMED_AT, Findings, Verdict, share_found, shows_work, weigh
+from .findings import NAMED_AT, Findings, Verdict, share_found, weigh
 from .keeper import AuditKeeper
 from .look import Look
 from .old_findings import OldFindings
-from .records import (
-    PASSES_FOR_TRUST,
-    WITHHELD_LIMIT,
-    Cause,
-    FailedAudit,
-    ShortRecord,
-    TrackRecord,
-    UnconfirmedRecord,
-    in_full,
-)
+from .records import PASSES_FOR_TRUST, WITHHELD_LIMIT, Cause, FailedAudit, ShortRecord, TrackRecord, in_full
 from .spot_check import Candidate, rows_of_look
 
 FILE = "findings"
@@ -44,15 +34,6 @@ ANOTHER_CHANCE = 16
 _DAMAGED = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
-class Excess(NamedTuple):
-    """A member's tokens above the others' level, as of one commit (:mod:`.claims`)."""
-
-    total: int = 0
-    """Those in all commits up to this one."""
-    is_large: bool = False
-    """Whether this commit has added some."""
-
-
 class Examined(NamedTuple):
     """One member in a spot check."""
 
@@ -60,7 +41,6 @@ class Examined(NamedTuple):
     look: Look
     credited: int
     """Its tokens in all commits up to the checked one."""
-    excess: Excess
 
 
 class Judge:
@@ -130,9 +110,6 @@ class Judge:
         needed = PASSES_FOR_TRUST if self._is_on_trial(peer, manifest) else 1
         if record.passed < needed and findings.unpassed < NEW_LOOKS:
             return 1 + (record.passed if findings.looks else PASSES_FOR_TRUST)
-        claims = findings.large_claims
-        if claims.excess > claims.confirmed and 0 < claims.looks < NEW_LOOKS and not claims.was_found:
-            return 1.0  # Its credit depends on a look that finds its work.
         return 0.5 if 0 < findings.unconfirmed <= FOLLOW_UPS else 0.0
 
     def candidate(self, peer: str, manifest: Manifest, claimed_rows: int, compared_values: int) -> Candidate:
@@ -149,16 +126,6 @@ class Judge:
         if not findings.looks:
             findings.half = coin
         return findings.half
-
-    def note_claims(self, manifest: Manifest, counted: Mapping[str, int]) -> dict[str, Excess]:
-        """Add up the large claims among a commit's counted tokens, and return the excess of each contributor."""
-        added = excess_of(counted)
-        excesses = {}
-        for peer in counted:
-            claims = self.findings_of(peer, manifest).large_claims
-            claims.excess += added.get(peer, 0)
-            excesses[peer] = Excess(claims.excess, is_large=peer in added)
-        return excesses
 
     async def note_statements(self, manifest: Manifest, outer_step: int, faults: Mapping[str, Cause | None]) -> None:
         """Note what is false in the statement of each contributor to a commit. That needs no probe."""
@@ -200,8 +167,7 @@ class Judge:
                 continue
             verdict = verdicts[member.peer]
             outcomes.append(verdict.outcome)
-            withheld = self._weigh_claim(member, verdict)
-            record = self._next_record(member, manifest, outer_step, withheld, has_passed=verdict.outcome == "passed")
+            record = self._next_record(member, manifest, outer_step, has_passed=verdict.outcome == "passed")
             if record != self._record_of(member.peer):
                 changed.append(record)
             self._log(member, verdict, manifest, outer_step, seconds)
@@ -241,43 +207,22 @@ class Judge:
             seconds=round(seconds, 1),
         )
 
-    def _weigh_claim(self, member: Examined, verdict: Verdict) -> int:
-        """Add a look to the evidence on a member's large claims, and return the tokens that are not credited yet."""
-        claims = self._findings[member.peer].large_claims
-        is_found = shows_work(member.look, verdict.standard)  # A pass asks more of a stranger, since it earns trust.
-        if member.excess.is_large:
-            claims.note_look(member.look, verdict.standard, is_found=is_found)
-        if is_found:
-            claims.confirm(member.excess.total)
-        return min(claims.withheld(member.excess.total), member.credited)
-
-    def _next_record(
-        self, member: Examined, manifest: Manifest, outer_step: int, withheld: int, *, has_passed: bool
-    ) -> TrackRecord:
-        """Return a member's record after a look. ``withheld`` is the result of :meth:`_weigh_claim`."""
+    def _next_record(self, member: Examined, manifest: Manifest, outer_step: int, *, has_passed: bool) -> TrackRecord:
         findings = self._findings[member.peer]
         before = self._record_of(member.peer)
         record = in_full(before)
-        most = member.credited - withheld
-
-        def without_withheld(cleared: TrackRecord) -> TrackRecord:
-            if not withheld:
-                return cleared
-            return UnconfirmedRecord(**asdict(cleared), share=round(most / member.credited, 3), phase=findings.phase)
-
         if has_passed:
-            passed = replace(record, passed=record.passed + 1, checked_tokens=most, checked_step=outer_step)
-            return without_withheld(passed)
+            return replace(record, passed=record.passed + 1, checked_tokens=member.credited, checked_step=outer_step)
         unchecked = max(member.credited - record.checked_tokens, 0)
-        kept = min(member.credited - round((1 - findings.share) * unchecked), most)
+        kept = member.credited - round((1 - findings.share) * unchecked)
         if findings.suspicion >= NAMED_AT and self._is_stranger(member.peer, manifest):
             return replace(record, checked_tokens=kept, failed=tuple(findings.failures))
         if findings.suspicion >= NAMED_AT or (isinstance(before, ShortRecord) and findings.shares):
             return ShortRecord(**asdict(record), share=round(kept / max(member.credited, 1), 2), phase=findings.phase)
         if findings.unfound >= NEW_LOOKS and before.is_trusted and self._is_on_trial(member.peer, manifest):
             findings.unpassed = 0  # It is urgent again, like any newcomer.
-            return without_withheld(replace(record, passed=0))
-        return before if isinstance(before, ShortRecord) else without_withheld(record)
+            return replace(record, passed=0)
+        return before
 
     def _is_stranger(self, peer: str, manifest: Manifest) -> bool:
         """Return whether nobody has invited a member. Statistics may flag a stranger, and others only lose credit.

@@ -31,8 +31,6 @@ ALIGNED, UNRELATED = 4.0, 2.5
 """The alignments above which the general test finds work, and below which it finds none. Honest work often gives 10."""
 CLEARLY_ALIGNED = 3 * UNRELATED
 """The alignment from which a look shows that the general test works in its round."""
-STRONGLY_ALIGNED = 2 * CLEARLY_ALIGNED
-"""The alignment in one half of the model from which honest work would show in the other half too."""
 MOST_DEMANDED = 2.0
 """A higher z never counts against a member. Honest work with AdamW or LoRA can stay far below its prediction."""
 GENERAL_SIGNAL = 5.5
@@ -69,8 +67,6 @@ class Look:
     honest update can point against what its rows share, as it does when the run has just overshot in that direction."""
     missed: tuple[int, int] = (0, 0)
     """The rows that match no better than the median control, and those whose loss the update does not lower."""
-    better_alignment: float = 0.0
-    """The higher one of the two halves of the model."""
 
     @classmethod
     def of(cls, match: Match, claimed_rows: int, steps: int) -> Look:
@@ -90,7 +86,6 @@ class Look:
             is_aligned_if_honest=findability * math.sqrt(rows) >= GENERAL_SIGNAL,
             is_found_in_both_halves=min(half_zs, default=0.0) >= TELLING,
             missed=(int((match.scores <= median).sum()), int((match.scores <= 0).sum())),
-            better_alignment=max(match.alignments),
         )
 
     @property
@@ -101,22 +96,6 @@ class Look:
     @property
     def is_aligned(self) -> bool:
         return self.alignment >= ALIGNED
-
-    @property
-    def is_one_sided(self) -> bool:
-        """Whether one half of the model clearly shows the rows, and neither test finds them in the other."""
-        is_missing = self.alignment < UNRELATED and not self.is_found_in_both_halves
-        return is_missing and self.better_alignment >= CLEARLY_ALIGNED
-
-    @property
-    def should_align(self) -> bool:
-        """Whether honest work would be aligned in both halves.
-
-        The prediction from the rows falls with the size of the claim, and so with the number of members. An update
-        that is strongly aligned in one half needs none. Its other half is then suspect only if it looks like noise.
-        """
-        is_half_noise = self.better_alignment >= STRONGLY_ALIGNED and abs(self.alignment) < UNRELATED
-        return self.is_aligned_if_honest or is_half_noise
 
     def can_be_compared_with(self, steps: int) -> bool:
         """Return whether a member with so many steps sets a standard for this one.
@@ -153,7 +132,7 @@ class Standard:
         return cls(
             expected=level * look.predicted,
             provable=min(level, present_level) * look.predicted,
-            must_align=look.should_align and any(one.alignment >= CLEARLY_ALIGNED for one in witnesses),
+            must_align=look.is_aligned_if_honest and any(one.alignment >= CLEARLY_ALIGNED for one in witnesses),
         )
 
     @property

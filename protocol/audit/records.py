@@ -67,13 +67,8 @@ class TrackRecord(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_f
 
     @property
     def has_lost_credit(self) -> bool:
-        """Whether it is named, or credited only with a share of its work because it keeps failing."""
+        """Whether it is named, or credited only with a share of its work. A pardon undoes both."""
         return self.is_named or isinstance(self, ShortRecord)
-
-    @property
-    def can_be_pardoned(self) -> bool:
-        """Whether a pardon would give it credit."""
-        return self.has_lost_credit or isinstance(self, UnconfirmedRecord)
 
     @property
     def is_trusted(self) -> bool:
@@ -111,18 +106,6 @@ class ShortRecord(TrackRecord, frozen=True, tag="short"):
         )
 
 
-class UnconfirmedRecord(TrackRecord, frozen=True, tag="unconfirmed"):
-    """The record of a member that claims far more than the others, while no audit confirms that. It is no finding."""
-
-    share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 1.0
-    """The share of all its tokens for which it is credited."""
-    phase: Natural = 0
-    """The phase of its last look. A later pardon voids the share."""
-
-    def credited(self, tokens: int) -> int:
-        return round(self.share * tokens)
-
-
 def in_full(record: TrackRecord) -> TrackRecord:
     """Return a record without its failures and its share."""
     return TrackRecord(record.peer, record.passed, record.checked_tokens, record.checked_step, (), record.withheld)
@@ -148,7 +131,7 @@ class Activity(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fiel
 class Signed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """A record with its auditor's signature. Of two about the same peer, the one with the higher serial counts."""
 
-    record: TrackRecord | ShortRecord | UnconfirmedRecord | Activity
+    record: TrackRecord | ShortRecord | Activity
     auditor: Peer
     serial: Natural
     """The Unix time of signing in milliseconds, raised if necessary so that each record has a higher one."""

@@ -1,9 +1,8 @@
 """An auditor finds the members that have not trained, while the run goes on and keeps its invariants."""
 
 import asyncio
-from statistics import fmean, median
+from statistics import fmean
 
-import numpy as np
 import pytest
 
 from atoll.protocol.audit import allowance, auditor, judge
@@ -15,7 +14,7 @@ from atoll.protocol.wire.messages import Span, Trained, encode
 from tests.support.patching import override
 
 from ..arithmetic import ArithmeticToy
-from ..audited import CONDUCTS, STEP_TIME, AuditedSwarm, audited, peer_id
+from ..audited import CONDUCTS, AuditedSwarm, audited, peer_id
 from ..earned import EarnedSwarm, earned
 from ..learning import Toy
 from ..tickets import OWNER
@@ -76,34 +75,6 @@ def test_a_cheat_is_named_and_removed_and_the_others_go_on(conduct):
     assert members_now(swarm) == {"p1", "p2", "p3"}
     assert "GPU" in str(swarm.removals["p0"])
     assert credit_of(swarm, "p0") < 0.25
-
-
-@pytest.mark.parametrize("is_honest", [False, pytest.param(True, marks=pytest.mark.long)])
-def test_a_large_claim_is_credited_only_if_the_audits_confirm_it(eager, is_honest):
-    steps = dict.fromkeys(MEMBERS, STEP) | {"p0": STEP / 8 if is_honest else STEP}
-    swarm = swarm_of({} if is_honest else {"p0": "lazy, 8 times"}, steps=steps)
-    match = swarm.prober.match
-
-    async def as_in_a_real_model(weights, places, update, drawn, *arguments):
-        """An eighth of the rows is too much to accuse a member, and too little to pass."""
-        found = await match(weights, places, update, drawn, *arguments)
-        if is_honest or swarm.commits[swarm.best.id].body.roster.peers[update.args[0]] != peer_id("p0"):
-            return found
-        controls = np.linspace(0, 1, 40)
-        return found._replace(scores=controls + 0.15, control_scores=controls, alignments=(20.0, 20.0), distinctness=60)
-
-    override(swarm.prober, "match", as_in_a_real_model)
-    play(swarm, swarm.until(lambda: len(swarm.verdicts("p0")) >= 3, 600))
-    tokens = swarm.tokens(swarm.best.id)
-    multiple = tokens[peer_id("p0")] / median(tokens[peer_id(name)] for name in MEMBERS[1:])
-    assert multiple > 4
-    if is_honest:
-        assert credit_of(swarm, "p0") == 1
-    else:
-        assert set(swarm.verdicts("p0")) == {"skipped"}
-        assert 0.8 < multiple * credit_of(swarm, "p0") < 1.3
-    assert not any(record.has_lost_credit for record in swarm.records().values())
-    assert all(credit_of(swarm, name) == 1 for name in swarm.records().keys() - {"p0"})
 
 
 def test_a_removed_member_that_does_not_leave_is_shut_out(eager):
@@ -372,17 +343,6 @@ def test_with_the_real_learner_only_the_cheat_is_named(tmp_path, conduct):
     play(swarm, swarm.until(swarm.failing, 6000))
     assert swarm.failing() == {"p0"}
     assert all(credit_of(swarm, name) == 1 for name in swarm.records().keys() - {"p0"})
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(
-    ("conducts", "steps", "credit"), [({"p0": "lazy, 8 times"}, {}, 0.13), ({}, {"p0": STEP_TIME / 8}, 1.0)]
-)
-def test_with_the_real_learner_only_real_speed_earns_more_credit(tmp_path, conducts, steps, credit):
-    toy = Toy(tmp_path, nodes=4, rounds=40)
-    swarm = swarm_of(conducts, toy=toy, steps=steps, log=False, probe_time=AuditedSwarm.probe_time)
-    play(swarm, swarm.until(lambda: False, 6000))
-    assert [credit_of(swarm, name) for name in MEMBERS] == [pytest.approx(credit, abs=0.01), 1, 1, 1]
 
 
 @pytest.mark.long
