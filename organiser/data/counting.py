@@ -1,6 +1,7 @@
 """Completes an index: what it holds out, and the sequences that its examples fill, each of which is one sample unit."""
 
 import contextlib
+import itertools
 import math
 import shutil
 import tempfile
@@ -12,8 +13,9 @@ from typing import NamedTuple
 import msgspec
 
 from atoll.node.data.cache import ShardCache, disk_errors
+from atoll.node.data.formats.columns import PREPARED
 from atoll.node.data.formats.copies import digest_at
-from atoll.node.data.formats.documents import format_of
+from atoll.node.data.formats.documents import Chunk, Reader, format_of
 from atoll.node.data.formats.overlap import Overlap
 from atoll.node.data.formats.report import Report
 from atoll.node.data.formats.streams import Source
@@ -41,6 +43,7 @@ COUNTED_LOCAL_BYTES = 1 << 25
 ESTIMATES_PER_COUNT = 31
 LIKE_ROWS = 0.1
 """Two shards of the same files resemble each other if their mean rows differ by less than this share."""
+ROWS_PER_SAMPLED_ROW = 31
 SAMPLED_PARTS = 8
 PARTS_PER_BOUND = 4
 """Of unread data, each validation part holds out about the share that it would if there were at most so many."""
@@ -57,6 +60,19 @@ class ShardCounter(ShardTokenizer):
         """Return how to read a piece, which is downloaded if it is on the Hub."""
         return self._source(member)
 
+    def tokens_per_byte(self, shard: int) -> float:
+        """Estimate this from a few rows of a prepared shard. It differs by a third even between kinds of code."""
+        takes_row = itertools.cycle([True] + [False] * (ROWS_PER_SAMPLED_ROW - 1)).__next__
+        reader = Reader(self._config)
+        chunks: list[Chunk] = []
+        for member in self._members[shard]:
+            chunks += reader.read(self._source(member)._replace(takes_row=takes_row), PREPARED)
+        report = self.encoder.report
+        self.encoder.report = Report()  # These rows may be counted again.
+        tokens = sum(len(example.tokens) for example in self.encoder.encode(chunks))
+        self.encoder.report = report
+        return max(tokens, 1) / len(msgspec.json.encode([chunk.example for chunk in chunks]))
+
 
 class _Shard(NamedTuple):
     """What preparing has found out about a shard."""
@@ -64,10 +80,13 @@ class _Shard(NamedTuple):
     files: set[int]
     rows: int
     size: int
+    tokens_per_byte: float = 1.0
+    """Is measured just before the shard is counted or estimated."""
 
     def resembles(self, other: _Shard) -> bool:
         is_alike = math.isclose(self.size * other.rows, other.size * self.rows, rel_tol=LIKE_ROWS)
-        return self.files == other.files and is_alike
+        is_as_dense = math.isclose(self.tokens_per_byte, other.tokens_per_byte, rel_tol=LIKE_ROWS)
+        return self.files == other.files and is_alike and is_as_dense
 
 
 def _rows_of_shards(source: Survey) -> dict[int, _Shard]:
@@ -197,6 +216,8 @@ def count_source(
         models: dict[int, Tally] = {}  # The recently counted shards, from which others are estimated.
         for number in chosen:
             shard = index.shards[number]
+            if number in rows:
+                rows[number] = rows[number]._replace(tokens_per_byte=shards.tokens_per_byte(number))
             models = {other: models[other] for other in models if number - other <= ESTIMATES_PER_COUNT}
             alike = [other for other in models if number in rows and rows[number].resembles(rows[other])]
             sequences = []
@@ -243,8 +264,10 @@ def count_source(
 
 def _scaled(tally: Tally, counted: _Shard, shard: _Shard) -> Tally:
     """Estimate a shard from the tally of a counted one. It gets rather too many sequences, but none without a row."""
-    estimate = tally.scaled(shard.size / counted.size)
-    factor = MARGIN * max(shard.size / counted.size, shard.rows / counted.rows)
+    by_size = shard.size / counted.size
+    by_tokens = by_size * shard.tokens_per_byte / counted.tokens_per_byte
+    estimate = tally.scaled(by_tokens)
+    factor = MARGIN * max(by_size, by_tokens, shard.rows / counted.rows)
     estimate.sequences = min(math.ceil(factor * tally.sequences), shard.rows)
     return estimate
 

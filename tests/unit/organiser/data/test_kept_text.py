@@ -167,6 +167,24 @@ def test_many_examples_are_read_once_and_estimated_from_like_shards(data, monkey
     assert estimated.tally.tokens == pytest.approx(exact.tally.tokens, rel=0.03)
 
 
+class CapitalsCostMore(ByteTokenizer):
+    def encode(self, text):
+        return super().encode(text.replace("A", "aa"))
+
+
+def test_rows_of_the_same_bytes_but_more_tokens_all_fit_into_an_epoch(data, monkeypatch):
+    monkeypatch.setattr(index, "SHARD_BYTES", 10_000)
+    answers = ["ab " * 12] * 400 + ["AA " * 12] * 400
+    rows = jsonl({"prompt": f"Row {number:04}:", "completion": answer} for number, answer in enumerate(answers))
+    config = data({"a.jsonl": rows}, packing="best-fit", hold_out=False)
+    exact = survey_of(config, CapitalsCostMore(), 1024)
+    monkeypatch.setattr(counting, "COUNTED_LOCAL_BYTES", 0)
+    estimated = survey_of(config, CapitalsCostMore(), 1024)
+    assert estimated.index != exact.index
+    for guess, right in zip(estimated.index.shards, exact.index.shards, strict=True):
+        assert guess.sequences[0] >= right.sequences[0]
+
+
 def test_a_node_finds_the_index_of_a_stored_run_that_holds_out_rows_of_small_data(data):
     stored = survey_of(data({"a.jsonl": jsonl()}, hold_out=True), ByteTokenizer(), 64).index
     assert not stored.too_small
