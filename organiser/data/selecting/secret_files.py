@@ -40,26 +40,35 @@ _PRIVATE_KEYS = (
 _OWN_SECRETS = (
     r"\+(?<=[0-9a-f]{8}\+)(t1(?:[\w\s>-]{100,2000}+(?=@)|[\w-]{16,}))",  # A mail program may wrap an invitation.
     r"key(?:(?<=#key)|(?<=%23key)|(?<=%2523key)) ?(?:=|%(?:25)?3d)([a-z2-7]{26})",
-    r"ntfys?://(?![\w./:-]*topic\b)(\w[\w.:@-]*+(?:/[\w-]+)?)",  # Whoever knows the topic can read it.
+    r"ntfys?://(?![\w./:-]{0,100}topic\b)(\w[\w.:@-]*+(?:/[\w-]+)?)",  # Whoever knows the topic can read it.
 )
+_ABOUT_A_SECRET = (
+    "id|uuid|arn|name|type|path|file|dir|ur[il]|addr|hash|sha|md5|digest|checksum|finger|pub|regex|pattern"
+)
+"""``API_KEY_STAGING`` holds a key, but ``API_KEY_ID`` only describes one."""
 _ASSIGNED = (
-    r"""(?:[_-]?(?:base|data|value|\d))?+["'`*\] ]{0,4}(?:: ?str ?)?"""
-    r"""(?:=>|:=|[:=]|(?<=\w)>|(?<= )is:? )[ \t"'`*]{0,20}+"""
+    rf"(?:-?(?:base|data|value|\d))?+(?:_(?!{_ABOUT_A_SECRET})[a-z0-9]{{1,20}}+){{0,3}}+"
+    r"""["'`*\] ]{0,6}(?:: ?str ?)?(?:=>|:=|[:=]|(?<=\w)>|(?<= )is:? )[ \t"'`*]{0,20}+"""
 )
+_BESIDE = r"""(?:[`* ]{1,20}+\|[`* ]{1,20}+| ?["'], {0,2}["']|: {0,4}\r?\n[ \t]{0,20}+)"""
+"""Leads from a name to the next cell of a table in Markdown, to the next argument, or to the next line."""
 _VALUE = r"([\w+/][\w+/.~:-]{14,}[\w+/-]=*+)(?![\w(+/-])"
 _RANDOM_VALUES = (
-    *(rf"{name}{_ASSIGNED}{_VALUE}" for name in ("key", "secret", "token", "auth")),
+    *(rf"{name}(?:{_ASSIGNED}|{_BESIDE}){_VALUE}" for name in ("key", "secret", "token", "auth", "credentials?")),
     *(f"{name} {_VALUE}" for name in ("bearer", "token", ": basic", "api[ -]key")),
     r"sk(?<![a-z0-9-]sk)[_-][\w-]{28,}",
     r"/webhooks?/(?:\d+/)?([\w-]{20,})",
     r"://(?:(?<=tgram://)|(?<=discord://)|(?<=slack://))([\w:/@-]{20,})",
 )
 _PASSWORD_VALUE = r"""((?<=["'])[^\s"']{8,200}+(?= ?["'])|[^\s"'`,;()<>\[\]{}]{8,200}+(?![(\[{]))"""
-_PASSWORDS = (rf"pass(?:word|wd|phrase|(?<=_pass)){_ASSIGNED}{_PASSWORD_VALUE}", rf"pwd{_ASSIGNED}{_PASSWORD_VALUE}")
-_IN_URL = r"""://(?!:pserver:)[^\s/:"'<>,]{0,100}+:([^\s/"'<>]{3,200})@(?=[\w\[])"""
+_PASSWORDS = (
+    *(f"{name}{_ASSIGNED}{_PASSWORD_VALUE}" for name in ("pass(?:word|wd|phrase|(?<=_pass))", "pwd", "secret")),
+    f"""--password ["']?{_PASSWORD_VALUE}""",
+)
+_IN_URL = r"""://(?!:pserver:)[^\s/:"'<>,]{0,100}+:(?!\d+[?#]\w+=)([^\s/"'<>]{3,200})@(?=[\w\[])"""
 _PUBLIC = re.compile(rb"(pub|public|publishable|gpg|gnupg|pgp)[ _-]?key$")
 _PLACEHOLDER = re.compile(rb"(?i)^[$%<\[{/~]|[{}]|/[a-z#]+\d?/|\.\.\.|(.)\1{5}|example|123456|abcdef")
-_SIGN = r"[\w+/.~:-]{16}|://[^\s/]*@|ntfys?://|(?i:private.(key|lines)|pass(w|ph)|_pass|pwd)"
+_SIGN = r"[\w+/.~:-]{16}|://[^\s/]*@|ntfys?://|(?i:private.(key|lines)|pass(w|ph)|_pass|pwd|secret)"
 """Matches a part of every secret. It needs no backtracking, so RE2 can search for it."""
 _SEARCHED_BY_ARROW = 1 << 18
 """From so many bytes, it pays to load pyarrow, whose RE2 is many times faster than Python's patterns."""
@@ -68,6 +77,8 @@ _TOO_GREEDY = re.compile(r"private-key$|gcp-service-account|credential-uri|conne
 """Kingfisher's rules that take more than the secret, such as all prose between two mentions of a key's first line."""
 _WORD_ENDS = bytes(32 if byte > 127 or byte in b"\0,)]}<*!&" else byte for byte in range(256))
 """Kingfisher expects a space or a quotation mark after a key, but prose has punctuation there."""
+_TYPOGRAPHY = {"“": b'  "', "”": b'"  ', "‘": b"  '", "’": b"'  ", "\N{NO-BREAK SPACE}": b"  "}
+"""What word processors put around a value, and as many bytes of ASCII."""
 _IN_WORDS = re.sub(rb"[\w+/-]", b"x", bytes(range(256)))
 _MAX_JUDGED_WORDS = 30
 _COMMON_PAIRS = frozenset(
@@ -195,6 +206,8 @@ def _found(data: bytes) -> Iterator[_Secret]:
     """Yield the secrets of a text in UTF-8. They may overlap."""
     # JSON and source code escape line breaks and quotation marks. Each byte keeps its position.
     data = data.replace(rb"\n", b" \n").replace(rb"\r", b"  ").replace(rb"\t", b"  ").replace(b"\\", b" ")
+    for sign, plain in _TYPOGRAPHY.items():
+        data = data.replace(sign.encode(), plain)
     lower = data.lower()
     for pattern, kind, is_secret in _RULES:
         for match in pattern.finditer(lower):
