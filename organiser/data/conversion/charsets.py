@@ -11,7 +11,7 @@ from email.message import Message
 from atoll.node.data.formats.streams import HEAD, stated_encoding
 from atoll.protocol.base.printable import printable
 
-from ..selecting.decoding import ISO_2022, SUPERSETS, UnknownEncoding, find_encoding, is_binary
+from ..selecting.decoding import SUPERSETS, UnknownEncoding, find_encoding, is_binary
 from .notation import UNKNOWN
 from .output import Unreadable
 
@@ -20,6 +20,8 @@ _ALIASES = {
     "cp50220": "iso2022_jp", "cp50221": "iso2022_jp", "iso-2022-jp-ms": "iso2022_jp",
 }  # fmt: skip
 _OF_PYTHON = ("idna", "punycode", "unicode-escape", "raw-unicode-escape", "undefined")
+_TO_KANJI = "\x1b$B"
+"""Is left in a text if ISO-2022-JP is read as ASCII."""
 _REPLACEMENT = "\ufffd"
 _NO_DECLARATION = re.compile(rb"(?is)<!--.*?(?:-->|\Z)|<script\b.*?(?:</script|\Z)")
 _DECLARING_TAG = re.compile(rb"(?i)<(?:meta|\?xml)[\s/][^<>]*+")
@@ -109,7 +111,7 @@ class Decoder:
 def _is_garbled(text: str) -> bool:
     invalid = text.count(_REPLACEMENT)
     valid = len(text) - len(text.encode("ascii", "ignore")) - invalid
-    return 10 * invalid > valid or f"{ISO_2022.decode()}B" in text
+    return 10 * invalid > valid or _TO_KANJI in text
 
 
 def _browsers_codec(stated: str | None) -> str | None:

@@ -27,7 +27,7 @@ SUPERSETS = {
 }  # fmt: skip
 """What Windows and browsers use in place of an encoding, by Python's names."""
 _TEXT_SUFFIXES = (".txt", ".text", ".md", ".log", ".csv", ".tsv", ".tab", ".json", ".jsonl", ".ndjson", ".jsonlines")
-ISO_2022 = b"\x1b$"
+_ISO_2022 = re.compile(rb"\x1b\$[()]?[@-Z]")
 """Begins Japanese, Korean or Chinese text in the encodings of ISO 2022, whose bytes are all ASCII."""
 _BLOCK = 1 << 20
 _MAX_BYTES = 200_000
@@ -77,8 +77,8 @@ def find_encoding(file: IO[bytes]) -> str:
     while len(content) < _MAX_BYTES and (block := file.read(_BLOCK)):
         if not block.isascii():
             content += _LONG_ASCII.sub(rb"\1\2", block.replace(b"\0", b""))
-        elif ISO_2022 in block:
-            content += block[block.index(ISO_2022) :]
+        elif escape := _ISO_2022.search(block):
+            content += block[escape.start() :]
     valid, invalid = count_outside_ascii(codecs.utf_8_decode(content, "surrogateescape", len(content) < _MAX_BYTES)[0])
     # chardet takes UTF-8 with one damaged byte for Windows-1252, which garbles all the rest.
     is_utf8 = valid > 0 and invalid <= valid

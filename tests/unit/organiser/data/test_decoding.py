@@ -103,6 +103,11 @@ def test_the_encoding_is_found_in_a_later_block_of_a_compressed_file(read, monke
     assert read("a.txt.gz", gzip.compress(text.encode("cp1250")))[0] == [text]
 
 
+def test_an_escape_in_a_terminal_log_is_not_taken_for_japanese(read):
+    text = f"{PLAIN}\n\x1b$ ls\x1b[0m"
+    assert read("a.txt", text)[0] == [text]
+
+
 def test_a_character_may_span_two_blocks(read, monkeypatch):
     monkeypatch.setattr(decoding, "_BLOCK", 4)
     assert read("a.txt", "café au lait")[0] == ["café au lait"]
