@@ -186,7 +186,7 @@ def _choose_tokens_or_text(selection: Selection, where: str) -> None:
     if has_more_texts or sum(file.size for file in rivals) * OUTWEIGHS > size:
         raise DataError(
             f"{where} may be a data set of token ids ({printable(tokens[0].name)}), or one of text "
-            f"({printable(rivals[0].name)}); specify the files to train on with --data, or move the others out"
+            f"({printable(rivals[0].name)}); list the files to train on instead of the folder, or move the others out"
         )
     reason = "the tokenised files are used instead"
     selection.skip(lambda file: None if file.is_named or file.name in splits else reason)
@@ -206,7 +206,7 @@ def _check_splits(selection: Selection, where: str) -> None:
         use = printable(f"{name}: {selection.skipped.get(name, 'validation split')}")
         raise DataError(
             f"{where} may be a data set of which {human_bytes(size)} is not for training ({use}), or all of it may be "
-            "training data; specify the files to train on with --data, or rename those that are named for a split"
+            "training data; list the files to train on instead of the folder, or rename those named for a split"
         )
 
 

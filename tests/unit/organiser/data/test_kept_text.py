@@ -63,7 +63,7 @@ def test_a_stray_binary_file_does_not_replace_the_notes(data, stray):
 
 @pytest.mark.parametrize("size", [1, 100])
 def test_a_folder_of_both_notes_and_token_ids_is_refused(data, size):
-    with pytest.raises(DataError, match=r"token ids \(train\.bin\), or one of text \(note00\.md\)"):
+    with pytest.raises(DataError, match=r"token ids \(train\.bin\), or one of text \(note00\.md\); list the files"):
         select_local(data(NOTES | {"train.bin": IDS * size}))
 
 
