@@ -63,7 +63,7 @@ def test_a_stray_binary_file_does_not_replace_the_notes(data, stray):
 
 @pytest.mark.parametrize("size", [1, 100])
 def test_a_folder_of_both_notes_and_token_ids_is_refused(data, size):
-    with pytest.raises(DataError, match=r"token ids \(train\.bin\), or one of text \(note00\.md\)"):
+    with pytest.raises(DataError, match=r"token ids \(train\.bin\), or one of text \(note00\.md\); list the files"):
         select_local(data(NOTES | {"train.bin": IDS * size}))
 
 
@@ -165,6 +165,24 @@ def test_many_examples_are_read_once_and_estimated_from_like_shards(data, monkey
     for guess, right in zip(estimated.index.shards, exact.index.shards, strict=True):
         assert right.sequences[0] <= guess.sequences[0] <= 1.1 * right.sequences[0] + 1
     assert estimated.tally.tokens == pytest.approx(exact.tally.tokens, rel=0.03)
+
+
+class CapitalsCostMore(ByteTokenizer):
+    def encode(self, text):
+        return super().encode(text.replace("A", "aa"))
+
+
+def test_rows_of_the_same_bytes_but_more_tokens_all_fit_into_an_epoch(data, monkeypatch):
+    monkeypatch.setattr(index, "SHARD_BYTES", 10_000)
+    answers = ["ab " * 12] * 400 + ["AA " * 12] * 400
+    rows = jsonl({"prompt": f"Row {number:04}:", "completion": answer} for number, answer in enumerate(answers))
+    config = data({"a.jsonl": rows}, packing="best-fit", hold_out=False)
+    exact = survey_of(config, CapitalsCostMore(), 1024)
+    monkeypatch.setattr(counting, "COUNTED_LOCAL_BYTES", 0)
+    estimated = survey_of(config, CapitalsCostMore(), 1024)
+    assert estimated.index != exact.index
+    for guess, right in zip(estimated.index.shards, exact.index.shards, strict=True):
+        assert guess.sequences[0] >= right.sequences[0]
 
 
 def test_a_node_finds_the_index_of_a_stored_run_that_holds_out_rows_of_small_data(data):
