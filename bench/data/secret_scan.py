@@ -69,7 +69,7 @@ def hits(folders: list[Path], megabytes: int) -> None:
     print(f"{count} places in {size / 1e6:.0f} MB, searched in {seconds:.0f} CPU seconds")
 
 
-if __name__ == "__main__":
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("measure", choices=["misses", "hits"])
     parser.add_argument("folders", nargs="*", type=Path)
@@ -79,3 +79,7 @@ if __name__ == "__main__":
         misses()
     else:
         hits(arguments.folders, arguments.megabytes)
+
+
+if __name__ == "__main__":
+    main()

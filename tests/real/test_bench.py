@@ -32,6 +32,8 @@ TINY = {
     "codecs": ("--elements 1048576 --threads 1 --seconds 0.001 --codecs int8 --implementations numba", ""),
     "data.download": ("--nodes 2 --seconds 15 --files 6 --megabytes 1 --train 2 --download 0.1", ""),
     "data.preparing": ("--mb 2 --format parquet", ""),
+    "data.secret_scan hits": ("--megabytes 1", ""),
+    "data.secret_scan misses": ("", ""),
     "data.memory": ("--small 1 --large 2", ""),
     "disk_writes": ("--fragments 1", "bench.INTERVALS = 1"),
     "finetune averages": (

@@ -31,7 +31,13 @@ TREE = Path(__file__).resolve().parents[2]
 checkout = pytest.mark.skipif(not (TREE / "Makefile").exists(), reason="needs the whole source tree, not a wheel")
 
 # Import names that differ from the name of their distribution.
-DISTRIBUTIONS = {"pynvml": "nvidia-ml-py", "anydoc": "firecrawl-anydoc", "google": "protobuf", "yaml": "pyyaml"}
+DISTRIBUTIONS = {
+    "kingfisher_sdk": "kingfisher-secret-scanner",
+    "pynvml": "nvidia-ml-py",
+    "anydoc": "firecrawl-anydoc",
+    "google": "protobuf",
+    "yaml": "pyyaml",
+}
 # These extras also have packages that atoll may not import.
 NOT_DECLARING = ("dev", "tested", "tested-except-torch")
 

@@ -244,4 +244,7 @@ def _compare_exports(spec: HFSpec, params: Floats, tokens: torch.Tensor, trained
         from peft import PeftModel
 
         spec.export(params, folder / "adapter")
-        compare(PeftModel.from_pretrained(spec.pretrained(multimodal=is_whole), folder / "adapter"), "the adapter")
+        base = spec.pretrained(multimodal=is_whole)
+        # peft would read the tensors onto a GPU, which a node may be using.
+        adapted = PeftModel.from_pretrained(base, folder / "adapter", torch_device="cpu", trust_remote_code=False)
+        compare(adapted, "the adapter")

@@ -123,6 +123,7 @@ def test_an_export_that_loses_a_tensor_is_refused_before_signing(llama, tmp_path
         lora_run(tmp_path / "base", llama, "laguna")
 
 
+@pytest.mark.long
 def test_a_linear_layer_that_computes_in_groups_gets_no_adapter(llama, tmp_path):
     targets = lora_run(tmp_path, llama, "deepseek_v4").config.lora_targets.split(",")
     assert "o_b_proj" in targets
