@@ -100,7 +100,8 @@ def _rows_of_shards(source: Survey) -> dict[int, _Shard]:
         # Tokenising also checks that the ids of a table are the tokenizer's.
         has_ids = any("input_ids" in (files[member.number].column or "") for member in members)
         if own and number in source.example_shards and shard.parts == 1 and not shard.is_validation and not has_ids:
-            count, size = sum(piece.rows for piece in own), sum(piece.content_size for piece in own)
+            count = sum(piece.rows for piece in own)
+            size = sum(piece.content_size for piece in own)
             rows[source.first_shard + number] = _Shard({member.number for member in members}, count, size)
     return rows if sum(shard.size for shard in rows.values()) > COUNTED_LOCAL_BYTES else {}
 

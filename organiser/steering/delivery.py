@@ -120,7 +120,8 @@ class Delivery:
         time = max([int(self._run.transport.wall()), *(told.time + 1 for told in self._run.log.announcements)])
         announcement = Announcement(self._run.address.run_id, time, message.text, message.min_version)
         self._run.log.add(sign_transition(announcement, self._owner))
-        given, nodes = await self._publish(), nodes_in(self._run.records_by_chain)
+        given = await self._publish()
+        nodes = nodes_in(self._run.records_by_chain)
         followed = nodes.intersection(given)
         rest = "; the others get it from them" if nodes - followed else ""
         takers = several(len(given), "participant")

@@ -317,7 +317,8 @@ class PhaseGossip:
 
     async def _serve(self, stream: Stream) -> None:
         try:
-            theirs, own = await _receive(stream, Summary), await self._store()
+            theirs = await _receive(stream, Summary)
+            own = await self._store()
             self._heard.pop(stream.peer, None)
             self._heard = dict.fromkeys([*self._heard, stream.peer][-MAX_HEARD:])
             if self._awaiting and theirs.digest == _summary(self.log).digest:

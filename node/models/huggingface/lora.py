@@ -132,7 +132,9 @@ class LoraSpec(HFSpec):
         from .hf_loading import empty_model, read_configuration
         from .multimodal import is_multimodal, language_modules, name_in_whole, outside_language_model
 
-        base, tensors, folder = self.empty_base(), self.unflatten(params), self.config_folder()
+        base = self.empty_base()
+        tensors = self.unflatten(params)
+        folder = self.config_folder()
         for own_name, peft_name, rows, factor in self._trained_rows():
             tensors[peft_name] = rows + factor * tensors.pop(own_name)
         settings = self._adapt(self.empty_base()).peft_config["default"]
