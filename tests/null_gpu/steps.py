@@ -104,6 +104,7 @@ def without_values():
 
     with (
         mock.patch.object(hf_loading, "load_pretrained", load),
+        mock.patch("atoll.organiser.drafts.model_pins.check_step"),  # It compares the values of a loaded model.
         mock.patch.object(hf_network, "position_inputs", answering),
         mock.patch.object(stage_network, "position_inputs", answering),
         mock.patch.object(hf_network.HFNetwork, "_hidden", separable),
