@@ -167,7 +167,7 @@ def token_file(
             length = min(layout.context + 1, stop - start)
             spans.append(_Span(start, length, length - 1, NEEDS_BOS if layout.has_bos else 0))
 
-    def add(tokens: Packed, is_example: bool) -> Iterator[bytes]:
+    def add(tokens: Packed, is_example: bool, tally: Tally = tally) -> Iterator[bytes]:
         nonlocal text_start, end
         if is_example:
             tally.longest = max(tally.longest, len(tokens))
@@ -190,11 +190,13 @@ def token_file(
         yield from add(*piece)
     last_trained_text = text_start
     held_start = text_start = end
+    is_held_trained = layout.trains_all and not layout.is_validation
+    held_tally = Tally() if is_held_trained else tally  # Rows that are trained too have been counted.
     for tokens, is_example in held:
         room = layout.quota - (end - held_start)
         if room < 2 or (is_example and end > held_start and len(tokens[: layout.context + 1]) > room):
             break
-        yield from add(tokens if is_example else tokens[:room], is_example)
+        yield from add(tokens if is_example else tokens[:room], is_example, held_tally)
     if not tally.has_examples:
         if end > held_start:
             tally.held_out = end - held_start
@@ -209,11 +211,7 @@ def token_file(
         train, held_out = _split(spans, layout)
     rows, scored = _spread(_sequences(train, layout), layout.slots), _sequences(held_out, layout)
     tally.sequences, tally.held_out = len(rows), sum(span.length for span in held_out)
-    tally.held_out_examples = sum(span.is_example for span in held_out)
-    if layout.trains_all and not layout.is_validation:
-        if end > held_start:  # They have been read twice.
-            tally.examples -= tally.held_out_examples
-        tally.held_out_examples = 0
+    tally.held_out_examples = 0 if is_held_trained else sum(span.is_example for span in held_out)
     tally.tokens, tally.trained = sum(span.length for span in train), sum(span.trained for span in train)
     yield np.array(
         [(span.start, span.length | span.mark) for row in rows + scored for span in row], np.uint32

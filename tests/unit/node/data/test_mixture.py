@@ -123,7 +123,9 @@ def test_text_and_examples_are_mixed_by_their_weights(capsys):
     samples = samples_of(manifest)
     batch = samples.batch(np.arange(100))
     assert Counter(chr(max(row[:2])) for row in batch.tokens) == {"x": 50, "y": 30, "Q": 20}
-    assert all(mask.all() == (row[0] != ord("Q")) for row, mask in zip(batch.tokens, batch.mask, strict=True))
+    is_text = batch.tokens[:, 0] != ord("Q")
+    assert batch.mask[is_text][batch.targets[is_text] > 0].all()  # The end of a part may be padded.
+    assert not batch.mask[~is_text, 0].any()
     held = {name: chr(batches[0].tokens[0, 0]) for name, batches in samples.validation_sets().items()}
     assert held == {"x": "x", "y": "y", "chats.jsonl": "Q"}
 

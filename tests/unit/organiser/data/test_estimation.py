@@ -106,7 +106,7 @@ def test_the_data_is_read_once_until_it_changes(tmp_path, work):
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("suffix", ["jsonl", "jsonl.gz", "json", "csv", "parquet"])
 def test_a_sample_estimates_a_sorted_file(tmp_path, small_samples, work, suffix):
-    data = data_at(write(tmp_path / f"a.{suffix}", rows_of(1000)))
+    data = data_at(write(tmp_path / f"a.{suffix}", rows_of(1000)), hold_out=True)  # As large data does.
     found = estimate_of(data, BYTES, CONTEXT)
     assert found.sampled == work["tokenised"] < 210
     exact = survey_of(data, BYTES, CONTEXT)

@@ -239,7 +239,7 @@ def test_a_small_mixture_gets_small_steps_and_epochs_for_its_main_source(make, c
     assert share * manifest.round_tokens * manifest.budget.rounds == pytest.approx(10 * main, rel=0.01)
 
     _, said = make(f"{command} --model chat --lora 2 --nodes 4 --data chats:55 --data other:45")
-    assert said.count("warning") == 1
+    assert said.count("warning") == said.count("so all is trained") + 1
     assert "passes over other" in said
     assert "lower its weight" in said
 
