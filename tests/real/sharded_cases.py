@@ -30,6 +30,8 @@ from tests.support.chats import ChatSamples
 from tests.support.packed import PackedSamples
 
 STEPS = 4
+MICRO_BATCH = 1
+"""So that a step has several passes, between which orders arrive."""
 OVERFLOWING = 2.0**24
 
 
@@ -87,13 +89,12 @@ def exercise(learner, host):
     learner.load()
     losses = []
     for step in range(STEPS):
-        with mock.patch.object(Learner, "micro_batch", 1):
-            losses.append(learner.step(np.arange(batch) + step * batch, 0, step, within if step == 2 else None))
-            if step == 1:
-                exchange()
-            if step == 1 and batch > 3:
-                with contextlib.suppress(Cancelled):
-                    learner.step(np.arange(batch), 0, step, cancel)
+        losses.append(learner.step(np.arange(batch) + step * batch, 0, step, within if step == 2 else None))
+        if step == 1:
+            exchange()
+        if step == 1 and batch > 3:
+            with contextlib.suppress(Cancelled):
+                learner.step(np.arange(batch), 0, step, cancel)
     learner.store()
     return losses, frozen.numpy()
 
@@ -119,7 +120,7 @@ def run_case(ranks, case):
         mock.patch.object(sharding.ShardedNetwork, "__init__", watched),
     ):
         # The devices differ, and the last one's micro-batch has to prevail.
-        size, limit = (case.get("micro_batch"), 1 << 40) if ranks.rank == ranks.size - 1 else (None, 1 << 41)
+        size, limit = (MICRO_BATCH, 1 << 40) if ranks.rank == ranks.size - 1 else (None, 1 << 41)
         fit = fitting.fit_device(spec_of(model), inner, ranks.device, micro_batch=size, limit=limit, shards=ranks.size)
         fit = replace(fit, settings=replace(fit.settings, optimizer_bits=case.get("bits", 32)))
         learner = ShardedLearner(
@@ -145,7 +146,7 @@ def run_case(ranks, case):
         scales = ranks.add_up(scale)
         expected = start.copy()
         expected_losses, expected_frozen = exercise(
-            Learner(model, inner, 100, 1, samples, expected, device="cpu", micro_batch=case.get("micro_batch")),
+            Learner(model, inner, 100, 1, samples, expected, device="cpu", micro_batch=MICRO_BATCH),
             expected,
         )
     gc.collect()

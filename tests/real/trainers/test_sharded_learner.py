@@ -18,10 +18,10 @@ pytestmark = pytest.mark.long
 RANKS = 2
 ODD = MODEL | {"ffn": 51, "kv_heads": 1, "layers": 2, "tied": True}
 CASES = {
-    "muon": {"model": ODD, "inner": {"batch": 6, "weight_decay": 0.1, "grad_clip": 0.05}, "micro_batch": 2},
+    "muon": {"model": ODD, "inner": {"batch": 6, "weight_decay": 0.1, "grad_clip": 0.05}},
     "masked": {"model": ODD, "inner": {"batch": 3, "optimizer": "adamw"}, "masked": True, "checkpointing": True},
     "short chats": {  # By its own lengths, one rank would often make a pass more than the other.
-        "model": ODD | {"context": 512}, "inner": {"batch": 7}, "micro_batch": 1,
+        "model": ODD | {"context": 512}, "inner": {"batch": 7},
         "chats": [[9], [400], [20, 30], [70], [12], [40], [5], [33], [8]],
     },
     "one sequence": {"model": MODEL, "inner": {"batch": 1}, "compile": True},
@@ -30,16 +30,16 @@ CASES = {
     "experts": {"family": "qwen3_moe", "model": {}, "inner": {"batch": 2}},
     "packed and balanced": {
         "family": "qwen3_moe", "model": {"router_aux_loss_coef": 0.5}, "inner": {"batch": 3}, "packed": True,
-        "micro_batch": 1, "checkpointing": True,
+        "checkpointing": True,
     },
     "lora": {"family": "llama", "model": {"lora_rank": 1}, "inner": {"batch": 3}},
     "rehearsal": {
-        "family": "llama", "model": {"lora_rank": 1}, "inner": {"batch": 3}, "rehearses": True, "micro_batch": 1,
+        "family": "llama", "model": {"lora_rank": 1}, "inner": {"batch": 3}, "rehearses": True,
         "checkpointing": True,
     },
     "packed rehearsal with a trained head": {
         "family": "llama", "model": {"lora_rank": 1, "lora_targets": "q_proj,lm_head"}, "inner": {"batch": 3},
-        "rehearses": True, "packed": True, "micro_batch": 1,
+        "rehearses": True, "packed": True,
     },
     "qlora": {
         "family": "llama", "model": {"lora_rank": 2, "base_dtype": "nf4"}, "inner": {"batch": 2},
@@ -90,4 +90,4 @@ def test_all_ranks_have_one_loss_scale(found):
 
 def test_no_rank_compiles_unless_all_can(found):
     (notice,) = found["one sequence"]["notices"]
-    assert "another rank has no working compiler" in notice
+    assert notice == "training without compiling, because that has failed on another rank"

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 from atoll.organiser.steering.changes import Change
 from atoll.organiser.steering.live_run import Steering
+from atoll.organiser.steering.proposer import Proposer
 from atoll.protocol.rules.phases import base_at
 from atoll.protocol.wire.messages import GENESIS, Head
 from atoll.protocol.wire.transition import open_signed
@@ -46,14 +47,14 @@ class ModelledClient:
 class ModelledSteering(Steering):
     timeout = 1.0
     passes = None
-    _records = ()
-    _finder = SimpleNamespace(warning="")
+    records_by_chain = ()
+    finder = SimpleNamespace(warning="")
 
     def __init__(self, swarm, folder):
         self._swarm = swarm
         self.folder = folder
-        self.client = self._transport = self._log = ModelledClient(swarm)
-        self._upgrades = {}
+        self.client = self.transport = self.log = ModelledClient(swarm)
+        self.proposer = Proposer(self, OWNER, ())
 
     async def look(self):
         return self._swarm.phase

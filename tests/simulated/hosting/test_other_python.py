@@ -126,8 +126,8 @@ def test_naming_the_library_again_keeps_the_budget_and_the_position(update_pytho
         await update_python(terminal.run)
         steering = await terminal.open()
         settings = steering.phase.manifest.replace(data=library_pins())
-        monkeypatch.setattr(steering, "revised", AsyncMock(return_value=settings))
-        monkeypatch.setattr(steering, "epoch_tokens", AsyncMock(return_value=100))
+        monkeypatch.setattr(steering.proposer, "revised", AsyncMock(return_value=settings))
+        monkeypatch.setattr(steering.proposer, "epoch_tokens", AsyncMock(return_value=100))
         proposal = await steering.set(Change.read(data=["stdlib"]))
         assert proposal.changes().keys() == PINS
         assert proposal.transition(0.0).bases[0].cursor == proposal.bases[0].cursor
