@@ -56,6 +56,9 @@ class ModelledSteering(Steering):
         self.client = self.transport = self.log = ModelledClient(swarm)
         self.proposer = Proposer(self, OWNER, ())
 
+    def bootstrap(self):
+        return []
+
     async def look(self):
         return self._swarm.phase
 
