@@ -28,7 +28,8 @@ def give_prepared_link(run_files: Path, state: Path, manifest: Manifest) -> str 
     Returns:
         Why the folder must not have them, or None. The words continue "the link of run.toml".
     """
-    prepared, files = PreparedLink(run_files), LinkFiles(state)
+    prepared = PreparedLink(run_files)
+    files = LinkFiles(state)
     link = prepared.read(manifest)
     if link is None or files.is_private:
         return None
