@@ -43,7 +43,7 @@ from .machines import FIELDS, Machine, make_machine, read_machines
 from .models import can_be_cut, planned_shape, resolved
 from .prediction import Prediction, predict
 from .saving import Saver, extra_loss
-from .search import fits_in
+from .search import fits_in, needs_four_bits
 from .server import ServerPlan, model_files, planned_size
 from .traffic import TrafficPlan
 from .traffic_budget import HOME_UP, NEGLIGIBLE, NO_BUDGET, TrafficBudget
@@ -52,6 +52,8 @@ HOME_SILENCE = 15
 """The longest failure timeout in seconds that a plan chooses for a home's uplink."""
 NOTABLE_COST = 0.0005
 """The least share of the loss that is named as the cost of a traffic budget."""
+FOUR_BITS = {"model.base_dtype": "nf4"}
+FOUR_BITS_NOTE = "frozen weights: in four bits (--base-dtype nf4), so that each card holds the whole model"
 JOINING_SECONDS = 600
 """A run that is shorter ends before most invited volunteers have installed atoll and fetched the model."""
 
@@ -325,6 +327,13 @@ def make_plan(request: PlanRequest) -> Plan:
     budgets = budgets_for(request, draft, data.shape, data.epoch_tokens)
     if data.cost is not None:
         budgets = replace(budgets, job=replace(budgets.job, data=data.cost))
+    base_lines = []
+    if "model.base_dtype" not in draft.values and "stages" not in budgets.fixed and needs_four_bits(budgets.job):
+        request = replace(request, draft=request.draft.with_defaults(FOUR_BITS))
+        draft = draft.with_defaults(FOUR_BITS)
+        data = replace(data, shape=replace(data.shape, frozen_dtype="nf4"))
+        budgets = replace(budgets, job=replace(budgets.job, shape=data.shape))
+        base_lines.append(FOUR_BITS_NOTE)
     expected = budgets.job
     if request.is_tuned and data.examples is not None:
         request, data, budgets = _sized_by_examples(request, draft, data, budgets, has_usual_length)
@@ -334,9 +343,10 @@ def make_plan(request: PlanRequest) -> Plan:
     prediction, length_lines = _with_length(request, budgets, epoch)
     standby = fine_tuning.standby_notes(budgets.job.nodes, expected.nodes)
     budget_cost, traffic_lines = _cost_of_budgets(request, budgets, epoch, prediction)
-    budget_lines = [*data.lines, *standby.lines, *length_lines, *traffic_lines]
+    budget_lines = [*base_lines, *data.lines, *standby.lines, *length_lines, *traffic_lines]
     data_advice = length_lines[1:]  # The first line states the budget.
-    cautions = [*(request.tokenizer_notes or Notes()).cautions, *standby.cautions, *data_advice, *traffic_lines]
+    cautions = [*(request.tokenizer_notes or Notes()).cautions, *base_lines, *standby.cautions]
+    cautions += [*data_advice, *traffic_lines]
     if prediction.settings.stages > (draft.model_choice.stages or 1):
         rehearsal = _rehearsing(request, draft, data, prediction.settings.stages)
         prediction = predict(replace(prediction.job, rehearsal=Rehearsal()), prediction.settings)

@@ -22,7 +22,7 @@ from .needs import Needs, reachable_mfu
 from .outlay import Outlay
 from .prediction import Prediction, predict
 from .published import nearest_model
-from .search import TARGET, bottleneck, curve, fits_in, utilisation_as_planned
+from .search import TARGET, bottleneck, curve, needs_four_bits, utilisation_as_planned
 from .server import ServerPlan
 from .traffic import TrafficPlan
 from .worth import Worth
@@ -203,10 +203,7 @@ def _large_group(prediction: Prediction) -> list[str]:
 
 def _four_bits(prediction: Prediction) -> list[str]:
     """Return a hint if frozen weights of four bits would spare a LoRA run its stages, or make it fit."""
-    job = prediction.job
-    if not job.shape.frozen or job.shape.frozen_dtype == "nf4" or fits_in(job, 1):
-        return []
-    if not fits_in(replace(job, shape=replace(job.shape, frozen_dtype="nf4")), 1):
+    if not needs_four_bits(prediction.job):
         return []
     return ["with --base-dtype nf4, which holds the frozen weights in four bits, every node would hold the whole model"]
 

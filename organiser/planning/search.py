@@ -168,6 +168,13 @@ def fits_in(job: Job, stages: int) -> bool:
     return all(needs_of(job, settings, machine).fits for machine in job.machines)
 
 
+def needs_four_bits(job: Job) -> bool:
+    """Return whether every machine holds the whole model only if its frozen weights are in ``nf4``."""
+    if not job.shape.frozen or fits_in(job, 1):
+        return False
+    return fits_in(replace(job, shape=replace(job.shape, frozen_dtype="nf4")), 1)
+
+
 def _best_stages(job: Job, fixed: Mapping[str, Any]) -> int:
     """Return the fastest number of stages that fits every machine, or 1 if the whole model does.
 

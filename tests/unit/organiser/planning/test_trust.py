@@ -57,12 +57,18 @@ def test_sparse_is_chosen_only_if_it_gains_more_than_it_costs():
 
 
 @pytest.mark.slow
-def test_a_lora_run_that_four_bits_would_keep_whole_says_so():
+def test_a_lora_run_takes_four_bits_if_only_those_keep_it_whole():
     options = {"parameters": 8 * 10**9, "lora": 16, "tokens": 3 * 10**8, "gpu": "rtx3060", **HOME}
-    assert "--base-dtype nf4" in text(**options)
-    assert "--base-dtype nf4" in text(**options, nodes=1)
-    assert plan(**options, base_dtype="nf4").found.settings.stages == 1
+    chosen = plan(**options)
+    assert chosen.found == plan(**options, base_dtype="nf4").found
+    assert chosen.found.settings.stages == 1
+    assert chosen.draft().values["model.base_dtype"] == "nf4"
+    assert "--base-dtype nf4" in chosen.cautions[0]
     assert "nf4" not in text(**options | {"gpu": "h100"})
+    for given in ({"base_dtype": "bfloat16"}, {"stages": 4}):
+        kept = plan(**options, **given)
+        assert kept.found.job.shape.frozen_dtype != "nf4"
+        assert "with --base-dtype nf4" in "\n".join(kept.lines())
 
 
 @pytest.mark.slow
@@ -133,3 +139,12 @@ def test_the_json_has_the_optimizer(capsys):
 def test_a_live_plan_takes_only_an_address(capsys, words):
     assert run(["plan", *words]) == 2
     assert "address" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_the_manifest_has_the_four_bits_that_the_plan_chose(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    tiny_models.write_model(tmp_path / "model")
+    monkeypatch.setattr("atoll.organiser.planning.planner.needs_four_bits", lambda job: True)
+    planned = plan(model="model", lora=2, tokens=10**6, data=["private"], **HOME)
+    assert make_draft(planned.draft()).manifest.model["base_dtype"] == "nf4"
