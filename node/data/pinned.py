@@ -13,7 +13,7 @@ from atoll.node.hub.access import cache_home
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.sync.file_list import ListedFile, OnProgress, converted_path, locate
 
-TOKEN_FILES = 1
+TOKEN_FILES = 2
 """Part of a cache's recipe. Raise it whenever the same settings give other token files."""
 
 

@@ -141,7 +141,7 @@ class Checkpoint:
             return True
         from atoll.protocol.rules import history
 
-        return history.has_todays_reader(self.provenance.protocol) or history.has_bos(self.provenance.data)
+        return history.has_bos(self.provenance.protocol, self.provenance.data)
 
     @property
     def has_todays_validation(self) -> bool:
@@ -150,8 +150,7 @@ class Checkpoint:
             return True
         from atoll.protocol.rules import history
 
-        protocol, data = self.provenance.protocol, self.provenance.data
-        return history.has_todays_reader(protocol) or history.has_todays_order(data, self.metadata.model)
+        return history.has_todays_order(self.provenance.protocol, self.provenance.data, self.metadata.model)
 
 
 def save(

@@ -55,7 +55,7 @@ def with_data_history(provenance: Provenance, phase: Phase, outer_step: int) -> 
 
 
 def _is_same(before: Manifest, after: Manifest) -> bool:
-    is_upgrade = before.is_outdated and not after.is_outdated
+    is_upgrade = before.generation < after.generation
     ignored = (*_INCIDENTAL, *_PINNED_AGAIN) if is_upgrade else _INCIDENTAL
     return _without(before.data, *ignored) == _without(after.data, *ignored)
 

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from atoll.node.data.cache import write_atomically
+from atoll.node.data.cache import ShardCache, write_atomically
 from atoll.node.data.corpus import load
 from atoll.node.data.formats.columns import NoTextColumn
 from atoll.node.data.formats.documents import find_columns
@@ -26,6 +26,8 @@ from atoll.node.data.hub import Location, address_of, repository_of
 from atoll.node.data.index import Index, IndexedFile
 from atoll.node.data.pinned import locate_copy, read_pinned
 from atoll.node.data.progress import progress_watcher
+from atoll.node.data.schedule import Part
+from atoll.node.data.shards import ShardTokenizer
 from atoll.node.data.tokens.templates import with_needed_template
 from atoll.node.data.tokens.tokenizer import Tokenizer, load_tokenizer
 from atoll.node.models.catalog import spec_of
@@ -33,7 +35,7 @@ from atoll.node.models.config import AnyModelConfig, read_model_table
 from atoll.node.models.data_config import DataConfig
 from atoll.node.models.files import looking_in
 from atoll.node.models.isolation import can_isolate
-from atoll.protocol.base.errors import DataChanged, DataError
+from atoll.protocol.base.errors import DataChanged, DataError, NetworkError
 from atoll.protocol.base.printable import printable
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.sync.file_list import converted_path, hash_range, local_paths
@@ -46,6 +48,9 @@ from .selecting.candidates import Candidate, Selection
 from .selecting.layout import Split
 from .sources import has_sources
 from .survey import Survey, survey_pinned
+
+RECOUNTED_PARTS = 4
+"""A part has about 2 MB, so these show a change of the tokens that concerns more than a few rows."""
 
 
 @dataclass(frozen=True)
@@ -81,7 +86,8 @@ def upgraded_data(manifest: Manifest, *, copy: Sequence[Path] = (), folders: Seq
     from atoll.protocol.rules import history
 
     table = history.without_retired({"data": manifest.data})["data"]
-    if history.has_todays_samples(manifest):
+    has_same_rows = history.has_todays_samples(manifest)
+    if has_same_rows and not history.may_have_other_tokens(table):
         return UpgradedData(table, has_same_samples=True)
     config = DataConfig.from_table(table)
     if config.source in ("stdlib", "private"):  # Their pins do not depend on the reader.
@@ -93,8 +99,10 @@ def upgraded_data(manifest: Manifest, *, copy: Sequence[Path] = (), folders: Seq
         return UpgradedData(table | _text_pins(config, model.context, roots), has_same_samples=False)
 
     with looking_in(*folders):
+        if has_same_rows and not _has_other_counts(config, model, roots, folders):
+            return UpgradedData(table, has_same_samples=True)
         pinned = _pinned_again(config, model, roots, folders)
-    if pinned.files == config.files and history.has_todays_order(manifest.data, manifest.model):
+    if pinned.files == config.files and history.has_todays_order(manifest.protocol, manifest.data, manifest.model):
         return UpgradedData(table, has_same_samples=True)
     if pinned.weights and pinned.epoch_units:  # The window of a mixture has followed from its old positions.
         pinned = pinned.model_copy(update={"epoch_units": None})
@@ -111,10 +119,36 @@ def _text_pins(config: DataConfig, context: int, roots: Sequence[Path]) -> dict[
     return {}
 
 
-def _pinned_again(
+def _has_other_counts(
     config: DataConfig, model: AnyModelConfig, roots: Sequence[Path], folders: Sequence[Path]
-) -> DataConfig:
-    """Return ``config`` with the pins of a new index, which has the files of the stored one."""
+) -> bool:
+    """Return whether the first examples now fill another number of sequences than the stored index says.
+
+    Nodes treat a wrong count as an estimate. So if the files cannot be read here, the index stays.
+    """
+    with (
+        contextlib.suppress(DataError, NetworkError),
+        _stored_files(config, roots, folders) as (stored, paths, scratch),
+    ):
+        counts = {
+            Part(number, at): count
+            for number, shard in enumerate(stored.shards)
+            for at, count in enumerate(shard.sequences)
+        }
+        cache = ShardCache(scratch)
+        cache.shards.mkdir()
+        tokenizer = load_tokenizer(spec_of(model).tokenizer_folder())
+        in_order = [paths[file.name] for file in stored.files if file.name in paths]
+        shards = ShardTokenizer(config, stored, in_order, cache, tokenizer, model.context)
+        return any(shards.count(part).sequences != counts[part] for part in itertools.islice(counts, RECOUNTED_PARTS))
+    return False
+
+
+@contextlib.contextmanager
+def _stored_files(
+    config: DataConfig, roots: Sequence[Path], folders: Sequence[Path]
+) -> Iterator[tuple[Index, dict[str, Path], Path]]:
+    """Yield the stored index, the path of each local file by its name, and a temporary folder."""
     content = read_pinned(config, *(folder / str(config.files) for folder in folders))
     if content is None:
         raise DataError(
@@ -122,12 +156,19 @@ def _pinned_again(
             "the run on the machine of `atoll host`, or where its manifest has its .files folder"
         )
     stored = Index.decode(content)
-    tokenizer = load_tokenizer(spec_of(model).tokenizer_folder())
-    packing = config.packing or ("best-fit" if can_isolate(model) else "single")
-    unpinned = config.model_copy(update={"packing": packing, "positions": None, "too_small": None})
+    local_files = [file for file in stored.files if file.origin is None and config.source != "hub"]
     with tempfile.TemporaryDirectory(prefix="atoll-data-") as scratch:
-        local_files = [file for file in stored.files if file.origin is None and config.source != "hub"]
-        paths = _find_files(local_files, roots, folders, Path(scratch))
+        yield stored, _find_files(local_files, roots, folders, Path(scratch)), Path(scratch)
+
+
+def _pinned_again(
+    config: DataConfig, model: AnyModelConfig, roots: Sequence[Path], folders: Sequence[Path]
+) -> DataConfig:
+    """Return ``config`` with the pins of a new index, which has the files of the stored one."""
+    with _stored_files(config, roots, folders) as (stored, paths, _):
+        tokenizer = load_tokenizer(spec_of(model).tokenizer_folder())
+        packing = config.packing or ("best-fit" if can_isolate(model) else "single")
+        unpinned = config.model_copy(update={"packing": packing, "positions": None, "too_small": None})
 
         def pin(config: DataConfig) -> DataConfig:
             survey = _survey_stored(stored, paths, config, tokenizer)

@@ -236,7 +236,8 @@ class RunView:
         phase = self.log.newest
         earlier = phase.holding(bases[0]) or phase
         # An outdated table can equal a current one, and yet stand for other samples.
-        has_same_data = earlier.manifest.data == phase.manifest.data and earlier.needs_upgrade == phase.needs_upgrade
+        is_same_generation = earlier.manifest.generation == phase.manifest.generation
+        has_same_data = earlier.manifest.data == phase.manifest.data and is_same_generation
         pairs = zip(bases, newest or bases, strict=True)
         return [
             replace(base, cursor=max(now.cursor, base.cursor if has_same_data else 0, key=leased_at))

@@ -160,7 +160,7 @@ def has_same_index(outdated: Manifest, settings: Manifest) -> bool:
     from atoll.protocol.rules import history
 
     is_same_index = settings.data.get("files") == outdated.data.get("files")
-    return is_same_index and history.has_todays_order(outdated.data, outdated.model)
+    return is_same_index and history.has_todays_order(outdated.protocol, outdated.data, outdated.model)
 
 
 def check_upgraded(phase: Phase, options: str = "") -> None:

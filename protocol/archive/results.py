@@ -57,7 +57,7 @@ def _validation_data(chain: Manifest) -> tuple[object, bool]:
     if chain.is_outdated:
         from atoll.protocol.rules import history
 
-        is_todays = history.has_todays_order(data, chain.model)
+        is_todays = history.has_todays_order(chain.protocol, data, chain.model)
         if is_todays:
             data = history.without_retired({"data": data})["data"]
     return data.get("val_path") or {key: data[key] for key in data if key not in _ORDER_OF_DATA}, is_todays

@@ -1,4 +1,4 @@
-"""The rules of protocols 1 to 12, for checking what such runs have stored and for upgrading them.
+"""The rules of protocols 1 to 13, for checking what such runs have stored and for upgrading them.
 
 No other module knows a version number. Import this one inside a function, and only for an outdated manifest, so that
 a run of today never loads it. docs/spec/history.md is the specification.
@@ -19,12 +19,18 @@ if TYPE_CHECKING:
     from .tables.budget_section import BudgetSection
     from .tables.round_section import RoundSection
 
+UNIFIED = 13
+"""The first protocol without the :data:`.RETIRED` fields, and the first that a run could reach only by an upgrade."""
+
 
 class _Settings(Protocol):
     """What this module reads of a manifest, whose module imports this one."""
 
     @property
     def protocol(self) -> int: ...
+
+    @property
+    def generation(self) -> int: ...
 
     @property
     def round(self) -> RoundSection: ...
@@ -54,14 +60,18 @@ class _Phase(Protocol):
     @property
     def previous(self) -> _Phase | None: ...
 
-    @property
-    def needs_upgrade(self) -> bool: ...
+
+def generation(protocol: int) -> int:
+    """Return the same number for all protocols before :data:`UNIFIED`, between which there was no upgrade."""
+    return max(protocol, UNIFIED - 1)
 
 
 def ruleset(manifest: _Settings) -> Ruleset:
     """Return the rules of an outdated manifest's chains."""
     version = manifest.protocol
     rules = manifest.round
+    if version >= UNIFIED:
+        return Ruleset.current(is_robust=rules.robust)
     return Ruleset(
         is_checked=rules.robust and rules.check,
         has_allowances=rules.robust and rules.allowance > 0,
@@ -77,43 +87,48 @@ def ruleset(manifest: _Settings) -> Ruleset:
 
 def has_granters(phase: _Phase) -> bool:
     """Return whether the badges of every server that the owner has signed were valid in an outdated phase."""
-    return phase.first.protocol >= 5
+    return phase.first.protocol >= 5 or phase.manifest.protocol >= UNIFIED
 
 
 def ranks_by_number(phase: _Phase) -> bool:
     """Return whether an outdated phase outranks all with a lower number, whoever has signed them."""
-    return phase.first.protocol < 7
+    return phase.first.protocol < 7 and phase.manifest.protocol < UNIFIED
 
 
 def check_outdated(phase: _Phase) -> None:
     """Raise :class:`ManifestError` if the transition to an outdated phase is one that its nodes would have refused."""
     assert phase.previous is not None
-    if not phase.previous.needs_upgrade:
-        raise ManifestError(f"a run cannot go back from protocol {PROTOCOL} to {phase.manifest.protocol}")
-    if not phase.first.access.steerable:
+    before, after = phase.previous.manifest, phase.manifest
+    if after.generation < before.generation:
+        raise ManifestError(f"a run cannot go back from protocol {before.protocol} to {after.protocol}")
+    if after.protocol < UNIFIED and not phase.first.access.steerable:
         raise ManifestError("this run can be changed only after `atoll run upgrade`")
 
 
-def has_todays_reader(protocol: int) -> bool:
-    """Return whether every run of this protocol has read its data as today, whatever its ``[data]`` table says."""
-    return protocol >= 13
-
-
 def has_todays_samples(manifest: _Settings) -> bool:
-    """Return whether the pinned data of an outdated manifest is certain to give the samples that it gives today.
+    """Return whether the pinned data of an outdated manifest is certain to give the rows that it gives today.
 
-    The converters do not matter, because their text is what was pinned.
+    The converters do not matter, because their text is what was pinned. See also :func:`may_have_other_tokens`.
     """
     data = manifest.data
+    if manifest.protocol >= UNIFIED or manifest.model.get("source") == "module":
+        return True
     # Reader 4 differs only in that it trains blank answers. Whether there are any shows when the files are read.
     is_reader_certain = data.get("source", "stdlib") in ("stdlib", "text") or data.get("reader") == 5
-    return manifest.model.get("source") == "module" or (has_todays_order(data, manifest.model) and is_reader_certain)
+    return has_todays_order(manifest.protocol, data, manifest.model) and is_reader_certain
 
 
-def has_todays_order(data: Mapping[str, Any], model: Mapping[str, Any]) -> bool:
+def may_have_other_tokens(data: Mapping[str, Any]) -> bool:
+    """Return whether an outdated ``[data]`` table pins examples, some of which get other tokens since protocol 14."""
+    return data.get("source") in ("files", "hub") and "packing" in data
+
+
+def has_todays_order(protocol: int, data: Mapping[str, Any], model: Mapping[str, Any]) -> bool:
     """Return whether the pins in an outdated ``[data]`` table give the same sequences and validation set today."""
+    if protocol >= UNIFIED:
+        return True
     reads_bytes = not model.keys() & {"source", "tokenizer", "tokenizer_hash"}
-    if not reads_bytes and not has_bos(data):
+    if not reads_bytes and not has_bos(protocol, data):
         return False
     if data.get("source", "stdlib") != "stdlib":
         return data.get("sampling") == 3
@@ -121,9 +136,9 @@ def has_todays_order(data: Mapping[str, Any], model: Mapping[str, Any]) -> bool:
     return data.get("sampling") == 2 or (reads_bytes and "sampling" not in data)
 
 
-def has_bos(data: Mapping[str, Any]) -> bool:
+def has_bos(protocol: int, data: Mapping[str, Any]) -> bool:
     """Return whether the documents of an outdated ``[data]`` table began with the tokenizer's BOS token."""
-    return bool(data.get("examples"))
+    return protocol >= UNIFIED or bool(data.get("examples"))
 
 
 def without_retired(tables: Mapping[str, Any]) -> dict[str, Any]:
@@ -154,5 +169,5 @@ def with_retired_choices(tables: Mapping[str, Any], source: Mapping[str, Any]) -
     for choice in retired_choices(source):
         given = {key: value for key, value in source[choice.table].items() if key in choice.replacement}
         new[choice.table] = new[choice.table] | given
-        new["protocol"] = 12
+        new["protocol"] = UNIFIED - 1
     return new

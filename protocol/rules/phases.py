@@ -253,18 +253,18 @@ class Phase:
         """The phase with the highest rank is in force.
 
         A server could outgrow the owner's transition with several of its own, so the owner's come first. Of two
-        that are otherwise equal, the newer one wins. An upgraded phase outranks every outdated one.
+        that are otherwise equal, the newer one wins. An upgraded phase outranks all before that upgrade.
         """
-        is_current = not self.needs_upgrade
-        if not is_current:
+        generation = self.manifest.generation
+        if self.needs_upgrade:
             from . import history
 
             if history.ranks_by_number(self):
                 is_owners = not self.delegate
-                return is_current, self.number, is_owners, self._time, self.id
+                return generation, self.number, is_owners, self._time, self.id
         by_owner = self.owners_count, self.owners._time, self.owners.id
         is_pause = self.state == "paused"
-        return is_current, *by_owner, self.number, is_pause, self.outer_step, self._time, self.id
+        return generation, *by_owner, self.number, is_pause, self.outer_step, self._time, self.id
 
     @property
     def _time(self) -> int:

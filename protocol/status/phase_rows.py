@@ -227,12 +227,12 @@ def phase_row(phase: Phase) -> PhaseRow:
 def _restarts_samples(phase: Phase) -> bool:
     """Return whether a phase is an upgrade after which the same files give other samples."""
     previous = phase.previous
-    if previous is None or not previous.needs_upgrade or phase.needs_upgrade:
+    if previous is None or previous.manifest.generation == phase.manifest.generation:
         return False
     from atoll.protocol.rules import history
 
     old = previous.manifest  # Where only the reader differs, other samples show as a new pin.
-    return not (history.has_todays_samples(old) or history.has_todays_order(old.data, old.model))
+    return not (history.has_todays_samples(old) or history.has_todays_order(old.protocol, old.data, old.model))
 
 
 def announcement_row(log: PhaseLog) -> AnnouncementRow | None:

@@ -46,24 +46,16 @@ def release(version, today):
 
 def train_on(nodes, outer_step, phase=1):
     """Wait until the nodes hold the same state after a round of a phase, by default the first after an upgrade."""
-    commit = nodes[0].wait_for("commit", 2 * START, phase=phase or None, averaged=True)
+    commit = nodes[0].wait_for("commit", 2 * START, phase=phase, averaged=True)
     assert commit["outer_step"] > outer_step
     assert len({node.wait_for("digest", commit=commit["id"])["digest"] for node in nodes}) == 1
     return commit
 
 
 def assert_is_upgraded(folder, outer_step, digest):
-    outdated, upgraded = read_phases(folder)
+    *_, outdated, upgraded = read_phases(folder)
     assert (outdated.needs_upgrade, upgraded.manifest.protocol) == (True, PROTOCOL)
     assert (upgraded.outer_step, upgraded.bases[0].digest.hex()) == (outer_step, digest)
-
-
-def assert_goes_on_from(last, peers):
-    """Check that each peer has had the state that ``atoll verify`` found, and that no later one lies before it."""
-    for peer in peers:
-        states = peer.all("digest")
-        resumed = [state["digest"] for state in states].index(last["digest"])
-        assert all(state["outer_step"] >= last["head"]["outer_step"] for state in states[resumed:])
 
 
 def resume_stored(folder, today):
@@ -119,10 +111,10 @@ def test_a_stored_host_upgrades_its_run_and_its_link_still_admits_nodes(today):
 def test_a_stored_host_of_0_12_0_goes_on_from_its_last_weights_without_the_original_data(today):
     host, nodes = resume_stored(FIXTURES["0.12.0"] / "extended", today)
     last = read_json("expected.json")["verify"]["member"]
-    commit = train_on(nodes, last["head"]["outer_step"])
+    commit = train_on(nodes, last["head"]["outer_step"], phase=2)
     host.wait_for("digest", commit=commit["id"])
     today.stop("a peer", *nodes, host)
-    assert_goes_on_from(last, [host, nodes[0]])
+    assert_is_upgraded("host", last["head"]["outer_step"], last["digest"])
     verified = today.json("verify", "verify", "host")
     assert (verified["ok"], verified["complete"]) == (True, True)
     assert {row["peer"] for row in verified["credits"]} > {row["peer"] for row in last["credits"]}
@@ -135,10 +127,10 @@ def test_a_run_that_0_12_0_has_hosted_goes_on_from_its_last_weights(today):
     address, last = host_with(release("0.12.0", today), names)
 
     host, nodes = resume(today, address, names)
-    commit = train_on(nodes, last["head"]["outer_step"], phase=0)
+    commit = train_on(nodes, last["head"]["outer_step"])
     host.wait_for("digest", commit=commit["id"])
     today.stop("a peer", *nodes, host)
-    assert_goes_on_from(last, [host, *nodes])
+    assert_is_upgraded("host", last["head"]["outer_step"], last["digest"])
     verified = today.json("verify", "verify", "host")
     assert (verified["ok"], verified["complete"]) == (True, True)
 

@@ -71,7 +71,7 @@ async def divergence_detector(session: Session) -> DivergenceDetector:
 
 
 def _has_new_data(then: Phase, now: Phase) -> bool:
-    if then.needs_upgrade != now.needs_upgrade:  # The same table may have given other samples.
+    if then.manifest.generation != now.manifest.generation:  # The same table may have given other samples.
         return True
     ignored = {"positions": None}  # They only say how far the same sources have been read.
     return {**then.manifest.data, **ignored} != {**now.manifest.data, **ignored}

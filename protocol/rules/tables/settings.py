@@ -101,6 +101,15 @@ class Settings(Section):
         """Whether the manifest has an earlier protocol. Its chains can be read and checked, but not continued."""
         return self.protocol < PROTOCOL
 
+    @property
+    def generation(self) -> int:
+        """A number that rises with each upgrade of a run, and with no other change."""
+        if not self.is_outdated:
+            return self.protocol
+        from atoll.protocol.rules import history
+
+        return history.generation(self.protocol)
+
     @cached_property
     def ruleset(self) -> Ruleset:
         if not self.is_outdated:

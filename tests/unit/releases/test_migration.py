@@ -63,6 +63,8 @@ CASES = {
     "v10": Case(has_same_samples=True),
     "v11": Case(node="waiting", has_same_samples=True),
     "v12": Case(node="member", newest="member", has_same_samples=True),
+    "v13/extended": Case(node="member", has_same_samples=True),
+    "v13/upgraded": Case(node=None, has_same_samples=True),
 }
 ORIGINALS = {"v9": "documents", "v11": "letters", "v12": "documents"}
 """The folders whose converted text is stored. The upgrade must do without them."""
@@ -196,7 +198,8 @@ def test_a_stored_run_is_upgraded_trains_on_and_verifies(version, tmp_path, monk
     else:
         assert leased_at(phase.bases[0].cursor) == 0
         assert any("begin again" in line for line in proposal.describe())
-    assert_can_be_read(phase.manifest, pinned, trained, is_stored=version in ORIGINALS and case.has_same_samples)
+    is_converted = (pinned / CONVERTED).exists()
+    assert_can_be_read(phase.manifest, pinned, trained, is_stored=is_converted and case.has_same_samples)
 
 
 def assert_can_be_read(manifest, pinned, units, *, is_stored):

@@ -24,9 +24,11 @@ ids = (number.to_bytes(32) for number in itertools.count(1))
 
 
 def outdated(protocol, **tables):
-    """Return the first phase of a stored run. It could be steered from protocol 4."""
+    """Return the first phase of a stored run. It could be steered from protocol 4, which it stated until 12."""
     run = manifest(budget={"rounds": 100}, inner={"batch": 4})
-    return Phase.first_of(run.replace(protocol=protocol, access={"steerable": protocol >= 4}, **tables).sign(OWNER))
+    return Phase.first_of(
+        run.replace(protocol=protocol, access={"steerable": 4 <= protocol <= 12}, **tables).sign(OWNER)
+    )
 
 
 def after(phase, kind="set", settings=None, *, by=OWNER, now=100, **options):
@@ -50,7 +52,7 @@ def test_only_an_outdated_manifest_may_have_a_retired_field(name):
     changes = {table: {key: 1 if table == "data" else True}}
     with pytest.raises(ManifestError, match=f"{name} no longer exists"):
         manifest(**changes)
-    stored = manifest().replace(protocol=PROTOCOL - 1, **changes)
+    stored = manifest().replace(protocol=12, **changes)
     assert key in stored.written()[table]
     assert todays(Phase.first_of(stored)) == manifest()
 
@@ -91,22 +93,23 @@ def test_a_run_that_could_not_be_steered_takes_other_transitions_only_after_its_
 
 def test_a_run_cannot_become_steerable_under_another_outdated_protocol():
     with pytest.raises(ManifestError, match="only after `atoll run upgrade`"):
-        after(outdated(3), settings=outdated(PROTOCOL - 1).manifest)
+        after(outdated(3), settings=outdated(12).manifest)
 
 
 @pytest.mark.parametrize("is_paused", [False, True], ids=["running", "paused"])
 @pytest.mark.parametrize("is_upgraded", [False, True], ids=["new", "upgraded"])
-def test_no_transition_goes_back(is_upgraded, is_paused):
-    stored = outdated(PROTOCOL - 1)
+@pytest.mark.parametrize("protocol", [12, 13])
+def test_no_transition_goes_back(is_upgraded, is_paused, protocol):
+    stored = outdated(protocol)
     phase = upgrade(stored) if is_upgraded else Phase.first_of(todays(stored).sign(OWNER))
     if is_paused:
         phase = after(phase, "pause")
     back = msgspec.structs.replace(after(phase).transition, manifest=stored.manifest.to_toml())
-    with pytest.raises(ManifestError, match="cannot go back from protocol 13 to 12"):
+    with pytest.raises(ManifestError, match=f"cannot go back from protocol 14 to {protocol}"):
         phase.followed_by(back, next(ids))
 
 
-@pytest.mark.parametrize("protocol", [4, 6, 7, 12])
+@pytest.mark.parametrize("protocol", [4, 6, 7, 12, 13])
 def test_an_upgraded_phase_outranks_every_outdated_one(protocol):
     first = outdated(protocol)
     upgraded = upgrade(first, now=100)
@@ -114,6 +117,21 @@ def test_an_upgraded_phase_outranks_every_outdated_one(protocol):
     paused = after(longer, "pause", by=SERVER, now=400)
     assert paused.number > upgraded.number
     assert first.rank < longer.rank < paused.rank < upgraded.rank < after(upgraded, "pause", by=SERVER).rank
+
+
+@pytest.mark.parametrize("protocol", [1, 4, 12])
+def test_the_upgrade_of_an_earlier_release_keeps_its_rules_and_its_rank(protocol):
+    first = outdated(protocol)
+    earlier = after(first, settings=todays(first).replace(protocol=13), bootstrap=[BOOTSTRAP])
+    assert earlier.needs_upgrade
+    assert earlier.manifest.ruleset == todays(first).ruleset
+    assert earlier.manifest.granters == {SERVER.peer_id}
+    rival = after(after(earlier, now=100), "pause", by=SERVER, now=300)
+    assert first.rank < earlier.rank < rival.rank < after(earlier, now=200).rank < upgrade(first).rank
+    assert not upgrade(earlier).needs_upgrade
+    back = msgspec.structs.replace(after(earlier).transition, manifest=first.manifest.to_toml())
+    with pytest.raises(ManifestError, match=f"cannot go back from protocol 13 to {protocol}"):
+        earlier.followed_by(back, next(ids))
 
 
 def test_after_an_upgrade_the_owner_outranks_a_longer_line_of_the_server():
