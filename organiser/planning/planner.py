@@ -3,7 +3,7 @@
 import math
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
@@ -329,10 +329,7 @@ def make_plan(request: PlanRequest) -> Plan:
         budgets = replace(budgets, job=replace(budgets.job, data=data.cost))
     base_lines = []
     if "model.base_dtype" not in draft.values and "stages" not in budgets.fixed and needs_four_bits(budgets.job):
-        request = replace(request, draft=request.draft.with_defaults(FOUR_BITS))
-        draft = draft.with_defaults(FOUR_BITS)
-        data = replace(data, shape=replace(data.shape, frozen_dtype="nf4"))
-        budgets = replace(budgets, job=replace(budgets.job, shape=data.shape))
+        request, draft, data, budgets = _in_four_bits(request, draft, data, budgets)
         base_lines.append(FOUR_BITS_NOTE)
     expected = budgets.job
     if request.is_tuned and data.examples is not None:
@@ -365,28 +362,56 @@ def make_plan(request: PlanRequest) -> Plan:
             data_warnings += notes.warnings
         if not notes.warnings:
             length_warnings = fine_tuning.length_warnings(steps)
-    job = prediction.job
     prediction = _with_checkpoints(_with_silence(prediction, draft), draft)
     audits = plan_audits(prediction, draft, _observer(request), request.audit) if prediction.fits else None
     if audits is not None and audits.auditor is not None:
         prediction = predict(replace(prediction.job, is_audited=True), prediction.settings)
     remedy = _remedy(request, budgets, prediction)
 
-    has_output = request.output is not None
     # A draft warns about its data itself.
-    plan = Plan(request, prediction, epoch, [] if has_output else data_warnings, budget_lines, remedy, audits=audits)
-    plan = replace(plan, is_on_examples=data.is_mostly_examples)
-    plan.warnings.extend(length_warnings)
-    plan.warnings.extend(fine_tuning.padding_warnings(request.draft.tokens, prediction.job.fill))
-    plan.warnings.extend((request.tokenizer_notes or Notes()).warnings)
-    plan.warnings.extend(given_settings.check(draft, prediction, is_written=has_output))
-    if epoch is not None and not plan.is_written:
-        _, epoch_warnings = describe_epochs(job.tokens, epoch, most=budgets.most_epochs)
-        plan.warnings.extend(epoch_warnings)
+    warnings = [*(data_warnings if request.output is None else ()), *length_warnings]
+    plan = Plan(
+        request,
+        prediction,
+        epoch,
+        warnings,
+        budget_lines,
+        remedy,
+        expected=expected.machines,
+        cautions=cautions,
+        budget_cost=budget_cost,
+        most_epochs=budgets.most_epochs,
+        audits=audits,
+        is_on_examples=data.is_mostly_examples,
+    )
+    plan.warnings.extend(_warnings_of(plan, draft))
+    return plan
+
+
+def _warnings_of(plan: Plan, draft: Draft) -> Iterator[str]:
+    """Yield the warnings that need the finished plan. Raises :class:`UsageError` for an unreachable quorum."""
+    request = plan.request
+    job = plan.found.job
+    yield from fine_tuning.padding_warnings(request.draft.tokens, job.fill)
+    yield from (request.tokenizer_notes or Notes()).warnings
+    yield from given_settings.check(draft, plan.found, is_written=request.output is not None)
+    if plan.epoch is not None and not plan.is_written:
+        _, epoch_warnings = describe_epochs(job.tokens, plan.epoch, most=plan.most_epochs)
+        yield from epoch_warnings
     if plan.run_traffic is not None:
-        plan.warnings.extend(plan.run_traffic.warnings())
-    return replace(
-        plan, expected=expected.machines, cautions=cautions, budget_cost=budget_cost, most_epochs=budgets.most_epochs
+        yield from plan.run_traffic.warnings()
+
+
+def _in_four_bits(
+    request: PlanRequest, draft: Draft, data: PlannedData, budgets: Budgets
+) -> tuple[PlanRequest, Draft, PlannedData, Budgets]:
+    """Return the arguments with the frozen weights in ``nf4``."""
+    shape = replace(data.shape, frozen_dtype="nf4")
+    return (
+        replace(request, draft=request.draft.with_defaults(FOUR_BITS)),
+        draft.with_defaults(FOUR_BITS),
+        replace(data, shape=shape),
+        replace(budgets, job=replace(budgets.job, shape=shape)),
     )
 
 
