@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from atoll.node.data.formats.examples import Example
 from atoll.node.data.formats.report import LeftOut
+from atoll.node.data.tokens.packing import without_template
 from atoll.node.data.tokens.templates import Chat, chat_prompt, stop_tokens, template_of
 from atoll.node.data.tokens.tokenizer import ByteTokenizer, Tokenizer, load_tokenizer
 from atoll.node.models.catalog import spec_of
@@ -178,13 +179,8 @@ class Answerer:
         has_several_turns = len(example.messages) > 1
         uses_template = is_chat or (has_several_turns and template_of(self.tokenizer, self._data) is not None)
         if example.is_instruction and not example.variables and not uses_template:
-            tokens = []
-            for turn in example.messages:
-                if turn["role"] == "assistant":
-                    tokens += [*self.tokenizer.encode(turn["content"]), self.tokenizer.end_of_text]
-                else:
-                    tokens += self.tokenizer.encode(turn["content"] + "\n")
-            return _as_document(tokens, self.tokenizer, self._has_bos)
+            text = "".join(without_template(turn, self.tokenizer) for turn in example.messages)
+            return _as_document(self.tokenizer.encode(text), self.tokenizer, self._has_bos)
         try:
             return self.tokenizer.encode(self._chat.render(example.messages, example.variables, is_prompt=True).text)
         except LeftOut as reason:

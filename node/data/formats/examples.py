@@ -32,7 +32,7 @@ class Example(msgspec.Struct, frozen=True, omit_defaults=True):
     prompt: str = ""
     completion: str = ""
     segments: list[tuple[str, bool]] = []
-    """Pieces of text that are tokenised separately, and whether each is trained."""
+    """The pieces of a text, and whether each is trained."""
     ids: list[int] = []
     mask: list[bool] = []
     """Whether each of ``ids`` is trained."""

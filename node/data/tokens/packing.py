@@ -1,6 +1,7 @@
 """Tokenises documents and examples, and marks the tokens without loss."""
 
 import functools
+import itertools
 import math
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
@@ -11,10 +12,11 @@ from numpy.typing import NDArray
 from atoll.node.models.data_config import DataConfig
 from atoll.protocol.base.errors import DataError
 
+from ..formats.conversations import Turn
 from ..formats.documents import Chunk
 from ..formats.examples import NO_ANSWER, Example, shared_length
 from ..formats.report import LeftOut, Report
-from .templates import Chat, Tokenised, template_of
+from .templates import MAX_TURNS, Chat, Tokenised, check_no_early_stop, template_of
 from .tokenizer import PretrainedTokenizer, Tokenizer
 
 NO_LOSS = 1 << 31
@@ -118,32 +120,49 @@ class Encoder:
         return tokens
 
     def _ids_and_mask(self, example: Example, chats: Iterator[Tokenised]) -> tuple[list[int], list[bool]]:
-        encode, is_all = self._tokenizer.encode, self._config.loss_on == "all"
+        is_all = self._config.loss_on == "all"
         if example.completion:
             if self._has_template:
                 self.report.note(
                     "prompts and completions are joined without the chat template; to use it, give them the roles "
                     "instruction and output with --columns"
                 )
-            prompt, ids = (self._started(encode(example.prompt + rest)) for rest in ("", example.completion))
+            ids, mask = self._joined([(example.prompt, is_all), (example.completion, True)], has_bos=True)
             ids = self._ended(ids)
-            shared = 0 if is_all else shared_length(prompt, ids)  # A token that spans the boundary is trained.
-            return ids, [at >= shared for at in range(len(ids))]
+            return ids, mask + [True] * (len(ids) - len(mask))
         if self._is_chat(example):
             return self._chat.mask(example, next(chats), self.report, is_all=is_all)
         if example.messages:
             self.report.note("there is no chat template, so a newline follows each instruction, and EOS each answer")
-            pieces = [(self.start, is_all)]
+            eos = self._tokenizer.spelling(self._tokenizer.end_of_text)
+            segments = []
             for at, turn in enumerate(example.messages):
-                if turn["role"] == "assistant":
-                    pieces.append((self._ended(encode(turn["content"])), is_all or at >= example.context))
-                else:
-                    pieces.append((encode(turn["content"] + "\n"), is_all))
-        elif example.segments:
-            pieces = [(encode(text), is_trained) for text, is_trained in example.segments]
-        else:
-            return example.ids, example.mask
-        return [token for ids, _ in pieces for token in ids], [bit for ids, bit in pieces for _ in ids]
+                is_answer = turn["role"] == "assistant" and at >= example.context
+                if is_answer:
+                    check_no_early_stop(turn, [eos])
+                segments.append((without_template(turn, self._tokenizer), is_all or is_answer))
+            return self._joined(segments, has_bos=True)
+        if example.segments:
+            return self._joined(example.segments, has_bos=False)
+        return example.ids, example.mask
+
+    def _joined(self, segments: list[tuple[str, bool]], *, has_bos: bool) -> tuple[list[int], list[bool]]:
+        """Return the tokens of the whole text, and whether each is trained. A token belongs to its last segment.
+
+        Tokenised alone, each segment would get the space with which some tokenizers begin a text.
+        """
+        if len(segments) > MAX_TURNS:
+            raise LeftOut(f"it has more than {MAX_TURNS} segments or turns")
+        beginnings = itertools.accumulate(text for text, _ in segments)
+        encoded = [self._tokenizer.encode(beginning) for beginning in beginnings]
+        if has_bos:
+            encoded = [self._started(tokens) for tokens in encoded]
+        ids = encoded[-1]
+        mask: list[bool] = []
+        for tokens, (_, is_trained) in zip(encoded, segments, strict=True):
+            end = len(ids) if tokens is ids else shared_length(tokens, ids)
+            mask += [is_trained] * (end - len(mask))
+        return ids, mask
 
     def _started(self, ids: list[int]) -> list[int]:
         return ids if ids[: len(self.start)] == self.start else self.start + ids
@@ -151,6 +170,14 @@ class Encoder:
     def _ended(self, ids: list[int]) -> list[int]:
         end = [self._tokenizer.end_of_text]
         return ids if ids[-1:] == end else ids + end
+
+
+def without_template(turn: Turn, tokenizer: Tokenizer) -> str:
+    """Return the text of a turn of an instruction in a run that has no chat template."""
+    if turn["role"] != "assistant":
+        return turn["content"] + "\n"
+    eos = tokenizer.spelling(tokenizer.end_of_text)
+    return turn["content"].removesuffix(eos) + eos
 
 
 def _text_of(chunk: Chunk) -> str:

@@ -30,6 +30,11 @@ _MARK = "qZ7atoll"
 _THINK_END = "</think>"
 _HIDDEN_THINK_END = "</th\ue000nk>"
 """Stands in for the end of reasoning where a template would cut at it. It has the same length, so spans stay valid."""
+_THOUGHT = re.compile(r"\s*<think>(.*?)</think>\s*(.*)", re.DOTALL)
+_GAP = "qZ7\ue001gap"
+"""Stands in an answer for the empty thought that the template writes only into a prompt."""
+_QUESTION = {"role": "user", "content": "Ready?"}
+_REASONED = {"role": "assistant", "content": f"<think>\n{_MARK}\n{_THINK_END}\n\nYes"}
 
 _Render = Callable[[list[Turn], dict[str, Any]], Rendered]
 
@@ -63,7 +68,8 @@ def _to_json(
 class Renderer:
     """A compiled chat template, with the filters and functions that transformers provides.
 
-    It makes up for templates that need tools, append the next header, or cut out all reasoning.
+    It makes up for templates that need tools, append the next header, cut out all reasoning, read reasoning only from
+    its field, or open a thought only in the generation prompt.
 
     Raises:
         TemplateError: The template has a syntax error.
@@ -81,8 +87,14 @@ class Renderer:
         self._form: Callable[[Turn], Turn] = dict
         self._knows_reasoning = _THINK_END in source
         self._probed = ""
-        """The form of turns and the variables for which the next two attributes were found."""
+        """The form of turns and the variables for which the next five attributes were found."""
         self._cuts_reasoning = False
+        self._needs_field = False
+        """Whether the template would take a think block at the start of an answer for a part of the answer."""
+        self._add_gap: Callable[[Turn], Turn] | None = None
+        """Makes an answer without reasoning follow the generation prompt, if the template does not."""
+        self._gap = ""
+        """What replaces :data:`_GAP`."""
         self._trailer = ""
         """The header of a new answer, if the template appends it to every conversation."""
         self._has_blocks = bool(re.search(r"\{%[-+]?\s*generation\b", source))
@@ -115,13 +127,27 @@ class Renderer:
         return Rendered(self._before_answer(messages, variables))
 
     def _corrected(self, messages: list[Turn], variables: dict[str, Any]) -> Rendered:
-        """Like :meth:`_layout`, but keep the reasoning that the template cuts out, and drop the header that it adds."""
+        """Like :meth:`_layout`, with the corrections that the template needs."""
         self._probe(variables)
-        if not self._cuts_reasoning:
-            return self._layout(messages, variables)
-        result = self._layout([_with_hidden_reasoning(turn) for turn in messages], variables)
-        result.text = result.text.replace(_HIDDEN_THINK_END, _THINK_END)
+        if self._needs_field:
+            messages = [_with_reasoning_field(turn) for turn in messages]
+        if self._add_gap is not None and _ends_with_plain_answer(messages):
+            # Earlier answers stay as they are, because that is how a later prompt has them.
+            with_gap = [*messages[:-1], self._add_gap(messages[-1])]
+            if self._follows_prompt(with_gap, variables):
+                messages = with_gap
+        result = self._layout(self._uncut(messages), variables)
+        if self._cuts_reasoning:
+            result.text = result.text.replace(_HIDDEN_THINK_END, _THINK_END)
         return result
+
+    def _uncut(self, messages: list[Turn]) -> list[Turn]:
+        return [_with_hidden_reasoning(turn) for turn in messages] if self._cuts_reasoning else messages
+
+    def _follows_prompt(self, messages: list[Turn], variables: dict[str, Any]) -> bool:
+        """Return whether a conversation begins with the prompt for its last answer."""
+        messages = self._uncut(messages)
+        return self._render(messages, variables).startswith(self._before_answer(messages[:-1], variables))
 
     def _probe(self, variables: dict[str, Any]) -> None:
         """Find out which corrections the template needs, unless that is known for this form and these variables."""
@@ -129,18 +155,46 @@ class Renderer:
         if key == self._probed:
             return
         self._probed = key
-        self._trailer = ""
-        self._cuts_reasoning = False
-        with contextlib.suppress(Rejected):  # If either probe is rejected, neither correction applies.
+        self._trailer = self._gap = ""
+        self._cuts_reasoning = self._needs_field = False
+        self._add_gap = None
+        with contextlib.suppress(Rejected):  # If a probe is rejected, the later corrections do not apply.
             cuts_reasoning = self._finds_reasoning_cut(variables)
             self._trailer = self._find_trailer(variables)
             self._cuts_reasoning = cuts_reasoning
+            self._needs_field = not cuts_reasoning and self._finds_field_needed(variables)
+            self._add_gap = self._find_gap(variables)
 
     def _finds_reasoning_cut(self, variables: dict[str, Any]) -> bool:
         """Return whether the template writes even the last answer without its reasoning, and without any trace."""
-        answer = {"role": "assistant", "content": f"<think>\n{_MARK}\n{_THINK_END}\n\nYes"}
-        text = self._render([{"role": "user", "content": "Ready?"}, answer], variables).partition("Ready?")[2]
+        text = self._render([_QUESTION, _REASONED], variables).partition("Ready?")[2]
         return self._knows_reasoning and "Yes" in text and _MARK not in text and _THINK_END not in text
+
+    def _finds_field_needed(self, variables: dict[str, Any]) -> bool:
+        """Return whether the template has a place for reasoning, and does not put a think block there."""
+        answers = (_REASONED, _with_reasoning_field(_REASONED))
+        as_block, as_field = (self._render([_QUESTION, answer], variables) for answer in answers)
+        has_field = _MARK in as_field or "reasoning_content" in self._words  # Some write it only beside tool calls.
+        return has_field and "".join(as_block.split()) != "".join(as_field.split())
+
+    def _find_gap(self, variables: dict[str, Any]) -> Callable[[Turn], Turn] | None:
+        """Return what makes an answer follow the generation prompt, or None if it does so, or nothing helps.
+
+        If the prompt opens a thought, the answer gets empty reasoning, which closes it. If the prompt also closes it,
+        the answer gets that end of the prompt.
+        """
+        answer = {"role": "assistant", "content": _MARK}
+        if self._follows_prompt([_QUESTION, answer], variables):
+            return None
+        for add_gap in (_with_gap_in_field, _with_gap_in_block):
+            if self._follows_prompt([_QUESTION, add_gap(answer)], variables):
+                return add_gap
+        header = self._render([_QUESTION, answer], variables).partition(_MARK)[0]
+        prompt = self._before_answer([_QUESTION], variables)
+        if not prompt.startswith(header):
+            return None
+        self._gap = prompt.removeprefix(header)
+        return _with_gap_in_text
 
     def _find_trailer(self, variables: dict[str, Any]) -> str:
         """Return the header of a new answer if the template appends it to every conversation, or else nothing.
@@ -213,7 +267,7 @@ class Renderer:
         try:
             # Some templates write the arguments of a tool call as Python spells a dictionary.
             text = self._template.render(with_fixed_repr({"tools": None, "documents": None} | variables | fixed))
-            return text if is_prompt else text.removesuffix(self._trailer)
+            return text if is_prompt else text.removesuffix(self._trailer).replace(_GAP, self._gap)
         except MemoryError:
             raise
         except Exception as error:  # A template can raise anything, by adding a number to a string, for example.
@@ -325,6 +379,33 @@ def _with_hidden_reasoning(turn: Turn) -> Turn:
     if _THINK_END in content and "<think>" not in content:
         content = "<think>\n" + content
     return turn | {"content": content.replace(_THINK_END, _HIDDEN_THINK_END)}
+
+
+def _with_reasoning_field(turn: Turn) -> Turn:
+    """Return an answer that begins with a think block as one that has this reasoning in its field."""
+    found = _THOUGHT.fullmatch(turn["content"])
+    if turn["role"] != "assistant" or "reasoning_content" in turn or found is None:
+        return turn
+    reasoning = found[1].strip()
+    return turn | {"content": found[2]} | ({"reasoning_content": reasoning} if reasoning else {})
+
+
+def _ends_with_plain_answer(messages: list[Turn]) -> bool:
+    """Return whether a conversation ends with an answer to a question, and that answer has no think block."""
+    roles = [turn["role"] for turn in messages[-2:]]
+    return roles == ["user", "assistant"] and _THINK_END not in messages[-1]["content"]
+
+
+def _with_gap_in_field(turn: Turn) -> Turn:
+    return {"reasoning_content": _GAP} | turn
+
+
+def _with_gap_in_block(turn: Turn) -> Turn:
+    return turn | {"content": f"<think>{_GAP}{_THINK_END}{turn['content']}"}
+
+
+def _with_gap_in_text(turn: Turn) -> Turn:
+    return turn | {"content": _GAP + turn["content"].lstrip()}
 
 
 def _with_marked_call(turn: Turn, mark: str) -> Turn:

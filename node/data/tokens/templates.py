@@ -137,6 +137,14 @@ def chat_prompt(tokenizer: Tokenizer, messages: list[Turn], data: DataConfig | N
         raise DataError(printable(str(reason))) from None
 
 
+def check_no_early_stop(answer: Turn, stops: Sequence[str]) -> None:
+    """Raise :class:`LeftOut` if an answer quotes one of ``stops``, which would teach the model to break off there."""
+    before_end = f"{answer.get('reasoning_content', '')} {answer.get('tool_calls', '')} {answer['content']}".rstrip()
+    for stop in sorted(stops):
+        if stop in before_end.removesuffix(stop):
+            raise LeftOut(f"an answer quotes {printable(stop)}, at which the model would learn to stop")
+
+
 class _Tokens:
     """The tokens of a rendered conversation. A token belongs to the span in which it ends."""
 
@@ -271,6 +279,8 @@ class Chat:
                 report.note("an answer before the first question is only context with this chat template")
                 continue
             is_trained = "weight" not in turn and (is_all or at >= example.context)
+            if is_trained:
+                check_no_early_stop(turn, self._stops)
             start, end = rendered.answers[at]
             blocks = [block for block in rendered.blocks if block[0] < end and block[1] > start]
             spans = [tokens.within(span) for span in blocks or [(start, end)]]
@@ -290,6 +300,11 @@ class Chat:
             for marker in self._markers.findall(f"{turn['content']} {turn.get('reasoning_content', '')}"):
                 report.count(f"a message contains {marker}, which is read as that special token and not as text")
         return ids, mask
+
+    @functools.cached_property
+    def _stops(self) -> list[str]:
+        """The spellings of the tokens at which generating ends."""
+        return [self._tokenizer.spelling(token) for token in {*self.stop_tokens, self._tokenizer.end_of_text}]
 
     @functools.cached_property
     def _markers(self) -> re.Pattern[str]:

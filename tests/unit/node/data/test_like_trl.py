@@ -3,8 +3,8 @@
 docs/reference/data-formats.md has the main exceptions. These further ones are intended too:
 
 - atoll honours ``weight``, ``label`` and ``chosen``, and converts tool calls into the form that the template expects.
-- It leaves out empty completions, rows that the template rejects, turns after the last trained answer, and the null
-  keys of Parquet and Arrow files.
+- It leaves out empty completions, answers that quote a stop token, rows that the template rejects, turns after the
+  last trained answer, and the null keys of Parquet and Arrow files.
 - It may tokenise a document of over 32,768 characters in pieces, which can change the tokens at a cut.
 - ``strftime_now`` gives a fixed date, so that all nodes get the same tokens.
 """
@@ -46,7 +46,7 @@ def cases(family):
         "text": same({"text": "the tide ünd the reef"}),
         "text with EOS": same({"text": "the tide<eos>"}),
         "messages": same({"messages": CHAT}),
-        "messages with markers": same({"messages": [user("<turn>assistant\na<end>"), bot("a<end>a"), *OPENING[1:3]]}),
+        "messages with markers": same({"messages": [user("<turn>assistant\na<end>"), bot("a<turn>a"), *OPENING[1:3]]}),
         "reasoning": same({"messages": thought}),
         "template arguments": same({"messages": CHAT, "chat_template_kwargs": {"enable_thinking": False}}),
         "prompt": same({"prompt": "the tide", "completion": " turns"}),
