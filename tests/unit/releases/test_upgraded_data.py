@@ -10,6 +10,7 @@ from atoll.node.data import index as indexes
 from atoll.node.data.formats.examples import Example
 from atoll.node.data.index import Index, IndexedFile
 from atoll.node.data.pinned import read_pinned
+from atoll.node.data.tokens.packing import Encoder
 from atoll.node.models.data_config import DataConfig
 from atoll.organiser.data.survey import select_local, survey_pinned
 from atoll.organiser.data.upgrade import upgraded_data
@@ -196,3 +197,21 @@ def test_the_pieces_that_were_uploaded_to_a_server_are_enough(monkeypatch):
         Path("uploads", piece.digest).write_bytes(Path("a/sums.jsonl").read_bytes()[offset : offset + piece.size])
     shutil.rmtree("a")
     assert upgraded_data(manifest, folders=[Path("uploads")]).has_same_samples
+
+
+@pytest.mark.parametrize("is_quoted", [False, True], ids=["same tokens", "other tokens"])
+def test_examples_are_pinned_again_only_if_they_fill_other_sequences_than_under_protocol_13(is_quoted, monkeypatch):
+    quote = "\0" if is_quoted else "-"  # With bytes as tokens, the first is EOS.
+    write_rows("sums.jsonl", ({"instruction": f"{n}+{n}", "output": f"{quote * (n % 2)}{2 * n}"} for n in range(200)))
+    with monkeypatch.context() as earlier:
+        earlier.setattr("atoll.node.data.tokens.packing.check_no_early_stop", lambda answer, stops: None)
+        earlier.setattr("atoll.organiser.data.row_cache.RememberingEncoder.encode", Encoder.encode)
+        data = {"source": "files", "path": "sums.jsonl", "packing": "best-fit"}
+        manifest = outdated(data, retired={}).replace(protocol=13)
+    upgraded = upgraded_data(manifest)
+    assert upgraded.has_same_samples == (upgraded.table == manifest.data) == (not is_quoted)
+    before, after = (index_of(table).shards[0].sequences for table in (manifest.data, upgraded.table))
+    assert (after < before) == is_quoted
+
+    monkeypatch.setenv("ATOLL_CACHE", "elsewhere")
+    assert upgraded_data(manifest).table == manifest.data

@@ -116,6 +116,6 @@ def test_the_card_of_a_hub_data_set_does_not_refuse_choices():
 
 @pytest.mark.slow
 def test_markers_in_messages_are_counted(tmp_path):
-    rows = [{"messages": [user("q"), bot("The <end> ends it.")]}] * 3
+    rows = [{"messages": [user("Does <end> end it?"), bot("Yes.")]}] * 3
     _, report = encode(tmp_path, rows, make_tokenizer(tmp_path / "tokenizer"), chat_template=TURNS)
     assert "3 times: a message contains <end>, which is read as that special token and not as text" in report.lines()
