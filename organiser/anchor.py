@@ -53,7 +53,7 @@ class Found:
 
 @dataclass(frozen=True)
 class _Anchored:
-    """An anchor that was sent to ``peers`` peers, of which ``given`` hold it."""
+    """An anchor that was sent to ``peers`` peers, of which ``given`` have stored it."""
 
     anchor: Anchor
     found: Found
@@ -90,7 +90,7 @@ async def anchor_run(text: str, folder: Path, key: Path, commit: str | None, *, 
     Raises:
         UsageError: The key is not the owner's, or the commit is not found.
         StateError: The key file is unusable.
-        NetworkError: No peer answers or accepts the anchor.
+        NetworkError: No peer answers or stores the anchor.
     """
     address = RunAddress.parse(text)
     owner = load_identity(key)
@@ -141,7 +141,8 @@ async def _anchor(
     anchor = Anchor(manifest.run_id, next_number(known, transport.wall()), found.head)
     if not (given := await bring(transport, sign_anchor(anchor, owner), everyone, timeout)):
         raise NetworkError(
-            f"none of {len(everyone)} nodes and servers accepted the anchor; check that the server is up, and try again"
+            f"none of {len(everyone)} nodes and servers stored the anchor; check that the server is up and that its "
+            "disk has room, and try again"
         )
     return _Anchored(anchor, found, given, len(everyone), manifest)
 
@@ -317,7 +318,7 @@ def _only(fits: list[Head], reported: Counter[Head], wanted: str, otherwise: str
 
 
 async def bring(transport: Transport, signed: bytes, peers: list[PeerId], timeout: float) -> int:
-    """Send a signed anchor to ``peers``, and return how many of them hold it afterwards."""
+    """Send a signed anchor to ``peers``, and return how many of them have stored it."""
     from atoll.protocol.sync.anchor_gossip import exchange
 
     places = asyncio.Semaphore(AT_ONCE)

@@ -4,6 +4,7 @@ A bootstrap peer has no commit chain, so it cannot tell which chains contain the
 its own peer record, and sends it to peers whose records show an older anchor or none.
 """
 
+import contextlib
 from collections.abc import Callable
 from pathlib import Path
 
@@ -49,6 +50,7 @@ class AnchorKeeper:
         )
         self._restore(self._path, self.anchors.restore)
         self._restore(folder / DELEGATED_FILE, self.anchors.restore_delegated)
+        self._is_saved = True
 
     @property
     def signed(self) -> bytes:
@@ -83,13 +85,24 @@ class AnchorKeeper:
             **self._manifest.event_fields,
         )
         try:
-            if signed:
-                replace_file(self._path, signed)
-            if self.anchors.delegated:
-                replace_file(self._path.with_name(DELEGATED_FILE), self.anchors.delegated)
+            self._save()
         except OSError as error:
             # This is not fatal, because the other peers store the anchor too.
             self._log.write("warning", message=f"the signature on the history could not be saved: {error.strerror}")
+
+    def _save(self) -> None:
+        self._is_saved = False
+        if self.anchors.signed:
+            replace_file(self._path, self.anchors.signed, durable=True)
+        if self.anchors.delegated:
+            replace_file(self._path.with_name(DELEGATED_FILE), self.anchors.delegated, durable=True)
+        self._is_saved = True
+
+    async def _try_to_save(self) -> bool:
+        if not self._is_saved:
+            with contextlib.suppress(OSError):  # The first failure has had a warning.
+                self._save()
+        return self._is_saved
 
     def lonely(self) -> bool:
         """Return whether no valid record was seen recently, either because the run is idle or this clock is wrong."""
@@ -97,7 +110,7 @@ class AnchorKeeper:
 
     async def start(self) -> None:
         """Start accepting and serving anchors."""
-        await self.anchors.start()
+        await self.anchors.start(self._try_to_save)
 
     async def turn(self) -> dict[PeerId, Record]:
         """Read and return the peers' records, adopt any newer anchor, and send the newest to peers that lack it."""

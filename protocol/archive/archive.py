@@ -162,7 +162,7 @@ class Archive:
         peer.anchor_tracker.restore()
         await peer.state_server.start()
         await self._server.start()
-        await peer.anchor_tracker.anchors.start()
+        await peer.anchor_tracker.start()
         await peer.clock.start()
         await peer.announce()
         for work in (peer.directory.publish(), peer.directory.read(), peer.anchor_tracker.keep(), peer.clock.run()):

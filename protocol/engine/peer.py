@@ -350,7 +350,7 @@ class Peer:
             if self.manifest.round.robust:
                 await self.transport.serve(EVIDENCE, self._runner.checks.evidence.serve)
             await self.state_server.start()
-            await self.anchor_tracker.anchors.start()
+            await self.anchor_tracker.start()
             await self.clock.start()
             await self._probes.start()
             if self.island is not None:

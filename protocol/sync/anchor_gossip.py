@@ -10,7 +10,7 @@ a peer: if no peer claims to descend from it, there is no other chain to switch 
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import ClassVar
 
@@ -43,7 +43,10 @@ PATIENCE = 10.0
 
 
 class Bring(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag="anchor"):
-    """Carries an anchor, or is empty to ask for one. The response has the same form and holds the newest anchor."""
+    """Carries an anchor, or is empty to ask for one. The response has the same form and holds the newest anchor.
+
+    A peer that has taken the anchor but failed to store it responds with none.
+    """
 
     protocol: ClassVar[str] = PROTOCOL
     limit: ClassVar[int] = FRAME_LIMIT
@@ -185,14 +188,17 @@ class Anchors:
     def _held(self, kind: Kind) -> bytes:
         return self.signed if kind is Bring else self.delegated
 
-    async def start(self) -> None:
-        """Start serving anchor exchanges."""
-        await self._transport.serve(PROTOCOL, self._serve)
-        await self._transport.serve(DELEGATED_PROTOCOL, partial(self._serve, kind=BringDelegated))
+    async def start(self, store: Callable[[], Awaitable[bool]]) -> None:
+        """Start serving anchor exchanges. ``store`` saves the anchors if needed, and returns whether they are saved."""
+        await self._transport.serve(PROTOCOL, partial(self._serve, kind=Bring, store=store))
+        await self._transport.serve(DELEGATED_PROTOCOL, partial(self._serve, kind=BringDelegated, store=store))
 
-    async def _serve(self, stream: Stream, kind: Kind = Bring) -> None:
+    async def _serve(self, stream: Stream, kind: Kind, store: Callable[[], Awaitable[bool]]) -> None:
         async def reply(peer: PeerId, request: Bring | BringDelegated) -> bytes:
             self._take(kind, request.signed, peer)
+            is_confirming = request.signed and request.signed == self._held(kind)
+            if is_confirming and not await store():
+                return encode(kind(b""))  # The sender must not count on an anchor that a restart would lose.
             return encode(kind(self._held(kind)))
 
         try:
@@ -292,6 +298,9 @@ class AnchorTracker:
         self._found = found
         self._publish = publish
         self._news = Wakeup()
+        self._saved = b"", b""
+        """The owner's and the delegated anchor that are on the disk."""
+        self._saving = asyncio.Lock()
         self._told: tuple[bytes, bool] | None = None
         self._claims: dict[PeerId, Anchor] = {}
         """For each peer, the anchor from which it claims that its head descends."""
@@ -314,6 +323,27 @@ class AnchorTracker:
             self._events(
                 "warning", message="the anchor on disk was not signed by this run's owner; continuing without it"
             )
+        else:
+            self._saved = signed, delegated
+
+    async def start(self) -> None:
+        """Start serving anchor exchanges."""
+        await self.anchors.start(self._try_to_save)
+
+    async def _save(self) -> None:
+        """Write the anchors unless they are on the disk. Raises one of :data:`REFUSED`."""
+        async with self._saving:
+            held = self.anchors.signed, self.anchors.delegated
+            if held != self._saved:
+                await self._transport.offload(self._store.lineage.save)
+                self._saved = held
+
+    async def _try_to_save(self) -> bool:
+        try:
+            await self._save()
+        except REFUSED:
+            return False  # keep() warns of it.
+        return True
 
     def _adopt(self, anchor: Anchor, signed: bytes) -> None:
         self._store.lineage.adopt(anchor, signed, self.anchors.delegated)
@@ -328,7 +358,7 @@ class AnchorTracker:
                 continue
             self._news.clear()
             try:
-                await self._transport.offload(self._store.lineage.save)
+                await self._save()
             except REFUSED as error:
                 self._events("warning", message=f"the anchor was not saved: {error}")
             # A chain that we left for a heavier one may still be on disk, and may be the anchored one.

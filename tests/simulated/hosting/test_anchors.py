@@ -1,6 +1,7 @@
 """Anchors on the simulated network: they decide between forks and never stop a run."""
 
 import asyncio
+import errno
 from collections.abc import Callable
 from typing import Any
 
@@ -25,14 +26,14 @@ from ..swarm import Swarm
 pytestmark = pytest.mark.slow
 
 
-def hand_over_from_outside(swarm: Swarm, anchor: bytes, to: str) -> list[bytes]:
+def hand_over_from_outside(swarm: Swarm, anchor: bytes, to: str, name: str = "organiser") -> list[bytes]:
     """The organiser's own machine, which is no peer of the run, leaves an anchor with a peer; what it gets back."""
     answers: list[bytes] = []
 
     async def program(transport: SimTransport) -> None:
         answers.append(await exchange(transport, swarm.hosts[to].peer_id, anchor))
 
-    swarm.network.host("organiser").run(program)
+    swarm.network.host(name).run(program)
     return answers
 
 
@@ -357,6 +358,21 @@ def test_a_restart_remembers_the_anchor() -> None:
 
     swarm.network.run(main())
     assert swarm.violations == []
+
+
+def test_a_node_confirms_an_anchor_only_once_it_is_on_its_disk() -> None:
+    swarm = build(LEFT, budget={"rounds": 40})
+
+    async def main() -> None:
+        await until(swarm, lambda: len(swarm.commits) >= 2)
+        anchor = sealed(swarm, swarm.life("p0").peer.head)
+        for failing, expected in (errno.ENOSPC, b""), (0, anchor):
+            swarm.disks["p0"].failing = failing
+            answers = hand_over_from_outside(swarm, anchor, "p0", f"organiser-{failing}")
+            await until(swarm, answers.__len__)
+            assert (answers, "anchor" in swarm.disks["p0"].files) == ([expected], not failing)
+
+    swarm.network.run(main())
 
 
 def test_the_anchor_command_finds_the_head_of_a_run_with_fragments() -> None:

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -154,7 +155,7 @@ def test_a_servers_record_does_not_replace_the_log_that_it_withholds() -> None:
     assert "could not be read" in as_stranger.warning
 
 
-def test_it_is_brought_to_all_who_take_it() -> None:
+def test_it_is_brought_to_all_who_store_it() -> None:
     owner = FastSigner(PeerId(SEED))
     manifest = Manifest.from_dict(RUN.manifest.model_dump(exclude={"signature"}) | {"owner": SEED})
     sealed = sign_anchor(Anchor(manifest.run_id, 5, CHAIN[-1][2].head), owner)
@@ -168,14 +169,14 @@ def test_it_is_brought_to_all_who_take_it() -> None:
                 transport, owner, manifest, adopted=lambda *_: told.append(transport.host.name), refused=lambda *_: None
             )
             assert not known or anchors.restore(known)
-            await anchors.start()
+            await anchors.start(AsyncMock(return_value=transport.host.name != "full"))
             await asyncio.Event().wait()
 
         return program
 
     async def main() -> int:
-        hosts = [network.host("a"), network.host("b"), network.host("knows better"), network.host("away")]
-        for host, known in zip(hosts[:3], (b"", sealed, newer), strict=True):
+        hosts = [network.host(name) for name in ("a", "b", "knows better", "full", "away")]
+        for host, known in zip(hosts[:4], (b"", sealed, newer, b""), strict=True):
             host.run(serve(known))
         await asyncio.sleep(0.1)
         peers = [host.peer_id for host in hosts]
@@ -183,4 +184,4 @@ def test_it_is_brought_to_all_who_take_it() -> None:
         return given
 
     assert network.run(main()) == 2
-    assert told == ["a"]
+    assert sorted(told) == ["a", "full"]

@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -104,9 +105,14 @@ def test_it_keeps_the_newest_anchor_over_restarts_and_hands_it_out(tmp_path: Pat
     assert life(log, [b"", sealed(6)]) == [sealed(5), sealed(6)]
     (tmp_path / ANCHOR_FILE).write_bytes(sealed(7, stranger))
     assert life(log, [b""]) == [b""], "what stands there without the owner's signature is nothing"
+    (tmp_path / ANCHOR_FILE).unlink()
+    (tmp_path / ANCHOR_FILE).symlink_to("/dev/full")
+    with patch.object(AnchorKeeper, "_restore"):  # That file has no end.
+        assert life(log, [sealed(8), b""]) == [b"", sealed(8)], "it passes on, but does not confirm, what is not stored"
     log.close()
     events = [(e["event"], e.get("number")) for e in read_events(tmp_path / "events.jsonl")]
-    assert events == [("anchor", 5), ("refused", None), ("anchor", 6), ("warning", None)]
+    unstored = [("anchor", 8), ("warning", None)]
+    assert events == [("anchor", 5), ("refused", None), ("anchor", 6), ("warning", None), *unstored]
 
 
 def test_a_record_that_cannot_be_published_ends_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
