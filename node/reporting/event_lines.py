@@ -24,6 +24,14 @@ RESTS = {
     "over": "this node rejoins the run",
 }
 """The line for each step of a ``rest`` event."""
+CHANGES = {
+    "pause": "paused the run at",
+    "stop": "stopped the run at",
+    "resume": "resumed the run at",
+    "extend": "extended the run at",
+    "rewind": "rewound the run to",
+}
+"""What the organiser has done, for each kind of ``phase`` event."""
 WORKING = ("training", "averaging")
 BELOW_QUORUM = "no round begins until more arrive; nodes that have samples keep training for the next round"
 OFFLINE = "this node is offline"
@@ -125,12 +133,17 @@ def _describe_void(event: dict[str, Any]) -> str:
     return f"round {event.get('round')}: aborted{reason}; each node keeps its work for the next round"
 
 
-def _describe_ticket(event: dict[str, Any]) -> str:
+def ticket_lasts(event: dict[str, Any]) -> str | None:
+    """Return how long the invitation of a ``ticket`` event still lasts, or None if it never expires, as a link's."""
     if float(event.get("expires") or 0) >= LATEST:
-        return f"admitted with invitation {event.get('ticket')}"
+        return None
     days = (float(event.get("expires") or 0) - float(event.get("t") or 0)) / 86400
-    left = f"{days:.0f} days" if days >= 2 else f"{24 * days:.1f} hours"
-    return f"admitted with invitation {event.get('ticket')}, which expires in {left}"
+    return f"{days:.0f} days" if days >= 2 else f"{24 * days:.1f} hours"
+
+
+def _describe_ticket(event: dict[str, Any]) -> str:
+    lasts = ticket_lasts(event)
+    return f"admitted with invitation {event.get('ticket')}" + (f", which expires in {lasts}" if lasts else "")
 
 
 def _describe_anchor(event: dict[str, Any], of: Any) -> str:
@@ -194,20 +207,19 @@ def _describe_rest(event: dict[str, Any]) -> str:
 
 def describe_phase(event: dict[str, Any]) -> str:
     """Describe a ``phase`` event: what has happened to the run, and what this peer does about it."""
-    at = outer_step(event, event.get("rounds"))
-    number = event.get("phase")
-    if event.get("state") == "paused":
-        who = "server" if event.get("delegate") else "organiser"
-        why = event.get("reason")
-        paused = f"the {who} has paused the run at {at}" + (f" ({why})" if why else "")
-        return f"change {number}: {paused}; this node continues by itself when the run is resumed"
-    if event.get("state") == "stopped":
-        return f"change {number}: the organiser has stopped the run at {at}"
-    changes = ", ".join(map(str, event.get("changes") or []))
-    verbs = {"rewind": "rewound the run to", "extend": "extended the run at", "resume": "resumed the run at"}
-    did = verbs.get(str(event.get("kind")), "changed the run at")
+    kind, state = str(event.get("kind")), event.get("state")
     who = "server" if event.get("delegate") else "organiser"
-    return f"change {number}: the {who} has {did} {at}" + (f", with new values of {changes}" if changes else "")
+    did = CHANGES.get(kind, "changed the run at")
+    line = f"change {event.get('phase')}: the {who} has {did} {outer_step(event, event.get('rounds'))}"
+    if kind == "pause" and event.get("reason"):
+        line += f" ({event['reason']})"
+    if changes := event.get("changes"):
+        line += f", with new values of {', '.join(map(str, changes))}"
+    if state in ("paused", "stopped") and kind not in ("pause", "stop"):
+        line += f"; it stays {state}"
+    if state == "paused":
+        line += "; nodes continue by themselves when the run is resumed"
+    return line
 
 
 def is_outdated(version: str, needed: Any) -> bool:

@@ -8,7 +8,7 @@ from typing import Any
 from atoll.protocol.base.units import format_count, format_duration, format_progress, several, share_done
 from atoll.protocol.rules.counting.padding import fill_of
 
-from ..event_lines import ALONE, describe, describe_progress, outer_step, short
+from ..event_lines import ALONE, describe, describe_progress, outer_step, ticket_lasts
 
 Event = dict[str, Any]
 
@@ -67,10 +67,12 @@ class Wording:
         if kind == "commit":
             return self._commit(event)
         if kind == "looking":
-            return f"looking for run {short(event.get('run'))}"
+            return "looking for the run"
         if kind == "start":
-            run = event.get("run_name") or short(event.get("run"))
-            return f"{event.get('name') or 'this node'} joins the run {run} on {event.get('device', '?')}"
+            return _joining(event)
+        if kind == "ticket":
+            lasts = ticket_lasts(event)
+            return lasts and f"this node's invitation expires in {lasts}"
         if kind == "resumed":
             return f"resuming from the state folder at {self._position(event)}"
         if kind == "anchor":
@@ -134,6 +136,12 @@ class Wording:
             if limit:
                 line += f" ({limit})"
         return line
+
+
+def _joining(event: Event) -> str:
+    name = event.get("run_name") or "run"
+    run = "the run" if name == "run" else f"the run {name}"  # A manifest that nobody has named is called "run".
+    return f"{event.get('name') or 'this node'} joins {run} on {event.get('device', '?')}"
 
 
 def _before_first_round(event: Event) -> str:

@@ -527,7 +527,7 @@ def test_local_status_of_a_node_that_looks_for_its_run(
     looking = {"t": now - 9, "event": "looking", "run": "ab" * 32, "at": ["/ip4/10.0.0.1/tcp/9"]}
     unreached = {"t": now - 6, "event": "unreached", "reasons": {"p": "10.0.0.1: no answer"}}
     out = said(earlier, looking, unreached)
-    assert "looking for run" in out
+    assert "looking for the run" in out
     assert "no answer" in out
     assert "interrupted" not in out, "of the process before"
     assert "nobody came" in said({"t": now - 1, "event": "exit", "code": 4, "reason": "nobody came"})

@@ -29,6 +29,12 @@ def test_a_pause_is_healthy_while_the_node_lives_and_a_new_phase_gets_time(tmp_p
     assert check_health(tmp_path, 60.0, as_json=False) == code
 
 
+@pytest.mark.parametrize(("kind", "did"), [("extend", "extended"), ("set", "changed"), ("rewind", "rewound")])
+def test_a_change_during_a_pause_is_no_second_pause(kind, did):
+    line = describe(PAUSED | {"phase": 2, "kind": kind})
+    assert (f"has {did} the run" in line, "it stays paused" in line, "has paused" in line) == (True, True, False)
+
+
 def test_the_console_says_who_paused_and_whether_to_upgrade():
     assert "the server has paused the run at outer step 5/9 (why)" in describe(
         PAUSED | {"delegate": "x", "reason": "why"}

@@ -26,6 +26,7 @@ from atoll.protocol.status.phase_rows import describe_change, describe_consequen
 from atoll.protocol.watch.credits import CREDITS_FILE, Place, Tally
 from atoll.protocol.watch.links import LinkStatus
 from atoll.protocol.wire.messages import GENESIS
+from atoll.protocol.wire.ticket import LATEST
 from tests.simulated.steered import steerable
 from tests.simulated.swarm import manifest
 
@@ -234,3 +235,20 @@ def test_before_the_first_round_a_node_shows_its_steps_and_the_time_to_that_roun
     assert wording.line(event | {"round_eta": 45.2}) == "12 steps taken, first round in about 45 s: training"
     assert wording.line(event | {"round_eta": None}) == "12 steps taken for the first round: training"
     assert wording.line(event | {"outer_step": 1, "run_tokens": 900}) == "1.0 % done, 900 tokens: training"
+
+
+@pytest.mark.parametrize(
+    ("event", "line"),
+    [
+        ({"event": "looking", "run": "ab" * 32}, "looking for the run"),
+        ({"event": "ticket", "ticket": "b318", "t": 0, "expires": LATEST}, None),
+        (
+            {"event": "ticket", "ticket": "b318", "t": 0, "expires": 3 * 86400},
+            "this node's invitation expires in 3 days",
+        ),
+        ({"event": "start", "run_name": "run", "device": "cpu"}, "this node joins the run on cpu"),
+        ({"event": "start", "run_name": "reef", "name": "ada", "device": "cpu"}, "ada joins the run reef on cpu"),
+    ],
+)
+def test_the_first_lines_name_no_id(event, line):
+    assert Wording().line(event) == line
