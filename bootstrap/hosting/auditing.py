@@ -76,12 +76,14 @@ class AuditStatus:
     def blocks(self, address: str, key: str, *, is_brief: bool) -> list[list[str]]:
         """Return paragraphs for the terminal, each a sentence that commands may follow. ``key`` is quoted."""
         manifest = self.manifest
-        blocks = [[f"Audits: {self.describe()}."]]
         is_unaudited = not manifest.audit.auditor or (self.is_named_here and self.no_observer)
+        is_expected = bool(manifest.audit.auditor) or manifest.access.admits_strangers or self.was_trial
+        if is_brief and not (is_unaudited and is_expected):
+            return []
+        blocks = [[f"Audits: {self.describe()}."]]
         if manifest.access.admit == "earned" and is_unaudited and UNAUDITED_STRANGERS not in self.describe():
             blocks.append([f"{UNAUDITED_STRANGERS}."])
-        is_decided = is_brief and not (self.was_trial and is_unaudited)
-        if is_decided:
+        if is_brief and not self.was_trial:
             return blocks
         command = f"atoll run audit {address} --key {key}"
         if manifest.removes_failed and manifest.access.admit != "earned":

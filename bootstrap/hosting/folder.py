@@ -76,6 +76,8 @@ class Settings(msgspec.Struct):
     """What the plan has said of the server's traffic."""
     audits: str = ""
     """What the plan has said of the audits."""
+    link_source: str = ""
+    """The ``run.files`` from which a trial has its link and identity, as long as it is a trial."""
 
     @property
     def needs_data_copy(self) -> bool:

@@ -36,6 +36,7 @@ from .tuning.auto_tuning import TuningStatus
 from .tunnel import tunnel_url
 
 _ALL_INTERFACES = ("0.0.0.0", "::", EVERYWHERE)
+ONLY_HERE = "Only this machine can join; others need another --public-name."
 
 
 @dataclass(frozen=True)
@@ -114,31 +115,53 @@ class Summary:
         return local
 
     def overview(self, fields: dict[str, Any]) -> list[str]:
-        """Return the default text for the result of :meth:`fields`. It ends with what the organiser passes on."""
+        """Return the default text for the result of :meth:`fields`.
+
+        It holds only what the next step needs, and ends with what the organiser passes on. :meth:`lines` and the
+        hosting guide have the later steps.
+        """
         shown = PageTexts(self.folder.path, self.manifest, self.options.recruiting).shown
         blocks = [[self._subject()]]
-        if shown.hardware:
-            blocks.append([f"A volunteer needs: {shown.hardware}"])
+        if shown.hardware and self._is_local:  # Volunteers read it on the page.
+            blocks.append([f"A node needs: {shown.hardware}"])
         blocks += self._tasks(fields, is_brief=True)
-        if self.key is not None and not self._is_local:
-            blocks.append([f"Move the owner's key, {self.key}, off this server (docs/host.md)."])
         blocks.append(self._from_home(fields["url"]))
-        closing = "Closing this terminal stops the server." if os.isatty(0) else "--verbose says more."
-        blocks.append([closing if self._is_local else f"{self._firewall(fields)} {closing}"])
-        join = self._short_join(fields)
-        online = f"Watch it at {self._page(fields)}" if fields["url"] else "It trains"
-        if not os.isatty(1) and fields["address"] not in join:  # Scripts search the output or a service's log for it.
-            blocks.append([f"Address: {fields['address']}"])
+        blocks.append(self._upkeep(fields))
         blocks.append(self._how_to_pass_atoll_on(fields))
-        blocks.append([f"{online} once {self._needed} or more volunteers run:", *self._install(fields), join])
+        blocks += self._invitation(fields)
         return [line for line in paragraphs(blocks) if line]
+
+    def _upkeep(self, fields: dict[str, Any]) -> list[str]:
+        """Say in one line what keeps the server reachable."""
+        sentences = [ONLY_HERE if self._is_local else self._firewall(fields)]
+        if os.isatty(0):
+            sentences.append("Closing this terminal stops the server.")
+        if not self._is_local:
+            sentences.append("For a long run, see docs/host.md.")
+        return [" ".join(sentences)]
+
+    def _invitation(self, fields: dict[str, Any]) -> list[list[str]]:
+        """Return the last blocks, which say how to watch and how to join."""
+        join = self._short_join(fields)
+        start = f"Training starts once {self._needed} or more volunteers run:"
+        if self._is_local:
+            start = f"Training starts once {self._needed} or more nodes run this, each with its own --state DIR:"
+        commands = [*self._install(fields), join]
+        if not fields["url"]:
+            return [[start, *commands]]
+        if self._page(fields).rstrip("/") not in join:
+            return [[f"Watch it at {self._page(fields)}"], [start, *commands]]
+        entry = "private link" if "link" in fields else "URL"
+        return [[f"The {entry} also opens the page. {start}", *commands]]
 
     def lines(self, fields: dict[str, Any]) -> list[str]:
         """Return the text of ``--verbose`` for the result of :meth:`fields`."""
+        hardware = PageTexts(self.folder.path, self.manifest, self.options.recruiting).shown.hardware
         run = f"Run {self.manifest.name} ({fields['run_id'][:12]})"
         blocks = [
             [f"{run} is online. It trains with {self._needed} or more nodes."],
             [self._subject()],
+            [f"A node needs: {hardware}"] if hardware else [],
             ["Its web page:", self._page(fields)] if fields["url"] else [],
             self._from_home(fields["url"]),
             self._how_to_pass_atoll_on(fields),
@@ -152,7 +175,7 @@ class Summary:
             blocks.append(self._how_to_keep_running())
         test = f"{self._firewall(fields)} To test that, on another machine:"
         entry = shlex.quote(self._shown_entry(fields))
-        blocks += [[test, f"atoll doctor {entry}"], self.key_lines()]
+        blocks += [[ONLY_HERE] if self._is_local else [test, f"atoll doctor {entry}"], self.key_lines()]
         return [*paragraphs(blocks), ""]
 
     def _subject(self) -> str:
@@ -213,7 +236,7 @@ class Summary:
         # A router that gives the peers' port another number may do so with the page's too.
         ports = [Multiaddr.parse(text, listen=True).port for text in self.options.listen_addresses]
         has_known_port = self.options.has_tunnel or self.options.upnp or self.public.port in ports
-        is_enough = self.manifest.access.admit in ("open", "earned") or bool(self.options.invitation)
+        is_enough = self.manifest.access.admits_strangers or bool(self.options.invitation)
         if not (is_public and has_known_port and is_enough):
             return str(fields["join"])
         return join_command(self.manifest, fields["url"].rstrip("/"), is_data_shared=True)
@@ -256,52 +279,64 @@ class Summary:
 
     def _tasks(self, fields: dict[str, Any], *, is_brief: bool) -> list[list[str]]:
         """Return the blocks on what the owner has to sign, and on what the server will and will not do."""
-        address = fields["address"]
-        blocks = []
-        if self.manifest.access.has_tickets:
-            is_run_here = is_brief and self.key is not None
-            run = shlex.quote(f"@{self.folder.path / 'address'}") if is_run_here else address
-            what = "To make an invitation:"
-            if "link" in fields:
-                what = f"The link only opens the page. {what}"
-            if self.manifest.access.admit == "earned":
-                what = "Strangers wait in line. To invite your own nodes and your friends, who are trusted at once:"
-            command = f"atoll ticket issue {run} --key {self._key}"
-            if self.folder.link.is_private:
-                command = f"atoll ticket new-link {run} --key {self._key}"
-                what = "Only those with the link can join or watch. If it leaks:"
-                if self.secret is None:
-                    what = "This server has no valid link, so its page opens to nobody. To make a new one:"
-            blocks.append([what, command])
-        elif self.folder.newest_phase().manifest.access.admit == "open":
-            blocks.append(["This run is open: anybody who finds the server can join, and download what it trains on."])
-        if "link" in fields and fields["url"].startswith("http:") and not self._is_local:
+        # Where the key or the organiser is on this machine, commands can read the address from its file.
+        is_run_here = is_brief and (self.key is not None or self._is_local)
+        run = shlex.quote(f"@{self.folder.address}") if is_run_here else fields["address"]
+        blocks = [self._admission(fields, run, is_brief=is_brief)]
+        if not is_brief and "link" in fields and fields["url"].startswith("http:") and not self._is_local:
             blocks.append(
                 ["With plain http, a hostile network can steal the link from a browser, but not from a node."]
             )
         if fields["sign"]:
             blocks.append(["For the run to use this server, the organiser signs:", fields["sign"]])
-        if not fields["anchors"]:
-            what = " in place of the other" if self.options.peer else ""
-            delegate = f"atoll anchor delegate {address} --key owner.key --to {fields['peer']} --days {DELEGATION_DAYS}"
-            if self.options.pause_on_divergence:
-                delegate += " --pause-on-divergence"
-            blocks.append(
-                [f"To let this server sign the run's history{what}:", self._piped(delegate, self.folder.delegation)]
-            )
+        # The signed history protects against strangers, and a first server already signs it for a second.
+        needs_anchors = self.manifest.access.admits_strangers and not self._is_local and not self.options.peer
+        if not fields["anchors"] and (needs_anchors or not is_brief):
+            blocks.append(self._delegation(run, fields["peer"]))
         if self.tuning is not None:
-            blocks += self.tuning.blocks(address, self._key, is_brief=is_brief)
-        if self.audits is not None:
-            blocks += self.audits.blocks(address, self._key, is_brief=is_brief)
+            blocks += self.tuning.blocks(run, self._key, is_brief=is_brief)
+        if self.audits is not None and not (is_brief and self._is_local):
+            blocks += self.audits.blocks(run, self._key, is_brief=is_brief)
+        return [*blocks, self._observer(run, is_brief=is_brief)]
+
+    def _admission(self, fields: dict[str, Any], run: str, *, is_brief: bool) -> list[str]:
+        """Say who may join, and how the organiser lets somebody in or out."""
+        if not self.manifest.access.has_tickets:
+            is_open = self.folder.newest_phase().manifest.access.admit == "open"
+            warning = "This run is open: anybody who finds the server can join, and download what it trains on."
+            return [warning] if is_open else []
+        if self.folder.link.is_private:
+            command = f"atoll ticket new-link {run} --key {self._key}"
+            if self.secret is None:
+                return ["This server has no valid link, so its page opens to nobody. To make a new one:", command]
+            return [] if is_brief else ["Only those with the link can join or watch. If it leaks:", command]
+        what = "To make an invitation:"
+        if "link" in fields:
+            what = f"The link only opens the page. {what}"
+        if self.manifest.access.admit == "earned":
+            what = "Strangers wait in line. To invite your own nodes and your friends, who are trusted at once:"
+        return [what, f"atoll ticket issue {run} --key {self._key}"]
+
+    def _delegation(self, run: str, peer: str) -> list[str]:
+        what = " in place of the other" if self.options.peer else ""
+        command = f"atoll anchor delegate {run} --key owner.key --to {peer} --days {DELEGATION_DAYS}"
+        if self.options.pause_on_divergence:
+            command += " --pause-on-divergence"
+        return [f"To let this server sign the run's history{what}:", self._piped(command, self.folder.delegation)]
+
+    def _observer(self, run: str, *, is_brief: bool) -> list[str]:
+        """Say why no observer runs. A brief text leaves out what the organiser has chosen."""
         if self.no_observer:
             lost = "no validation loss"
             if self.options.on_checkpoint:
                 lost += " and no --on-checkpoint"
-            blocks.append([f"There is no observer, and so {lost}: {self.no_observer}."])
-        elif self.manifest.access.has_tickets and not self.folder.can_invite_observer:
-            issue = f"atoll ticket issue {address} --key owner.key --label observer --expires 10y"
-            blocks.append(["The observer waits for an invitation:", self._piped(issue, self.folder.invitation)])
-        return blocks
+            elif is_brief and (self.options.observer is False or has_own_loop(self.manifest)):
+                return []
+            return [f"There is no observer, and so {lost}: {self.no_observer}."]
+        if self.manifest.access.has_tickets and not self.folder.can_invite_observer:
+            issue = f"atoll ticket issue {run} --key owner.key --label observer --expires 10y"
+            return ["The observer waits for an invitation:", self._piped(issue, self.folder.invitation)]
+        return []
 
     @property
     def _pauses(self) -> bool:
@@ -328,6 +363,8 @@ class Summary:
         """Say where the owner's key is, and how to take it off the server."""
         if self.key is None:
             return []
+        if self._is_local:
+            return [f"The owner's key is {self.key}. Whoever has it controls the run."]
         path = shlex.quote(str(self.key))
         copy = f"(umask 077; set -C; ssh {self._login} {shlex.quote(f'cat {path}')} > owner.key)"
         remove = shlex.quote(f"cmp - {path} && rm {path}")  # A login script that prints would have damaged the copy.
@@ -356,6 +393,8 @@ class Summary:
         return "INVITATION" if self.manifest.access.has_tickets else address
 
     def _piped(self, command: str, file: Path) -> str:
+        if self._is_local:
+            return f"(umask 077; {command} > {shlex.quote(str(file))})"
         return f"{command} | ssh {self._login} {shlex.quote(f'umask 077; cat > {shlex.quote(str(file))}')}"
 
     @property

@@ -15,6 +15,7 @@ from atoll.cli.options.arguments import data_option, print_json
 from atoll.cli.options.hub_links import read_model, read_sources
 from atoll.cli.options.model_options import ContextOption, ModelOption, TokenizerOption
 from atoll.cli.options.option import JsonOption, option
+from atoll.node.reporting.command_warnings import erase_progress
 from atoll.organiser.drafts.spellings import as_choice
 from atoll.organiser.drafts.summaries import totals
 from atoll.protocol.base.errors import UsageError
@@ -253,28 +254,24 @@ def reporting() -> Iterator[list[Survey]]:
     def on_progress(done: int, total: int) -> None:
         nonlocal due, pause
         if done >= total and is_terminal:
-            erase()
+            erase_progress()
         elif time.monotonic() >= due:
             if not is_terminal:
                 pause = min(2 * pause, LONGEST_SILENCE)
             due = time.monotonic() + pause
-            erase()
+            erase_progress()
             line = f"{progress_step()}: {human_bytes(done)} of {human_bytes(total)}"
             print(line, end="\r" if is_terminal else "\n", file=sys.stderr, flush=True)
 
-    def erase() -> None:
-        if is_terminal:
-            print("\x1b[K", end="", file=sys.stderr, flush=True)
-
     def on_survey(survey: Survey) -> None:
-        erase()
+        erase_progress()
         surveys.append(survey)
 
     try:
         with watching(on_progress, on_survey), remembering():
             yield surveys
     finally:
-        erase()
+        erase_progress()
 
 
 def _as_json(survey: Survey, saved: dict[str, Path]) -> dict[str, Any]:

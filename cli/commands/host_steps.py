@@ -20,14 +20,14 @@ from atoll.bootstrap.hosting.startup.changed_data import point_to_shared_text
 from atoll.bootstrap.hosting.startup.launch import server_for, write_service
 from atoll.bootstrap.hosting.startup.new_run import PlanDoesNotFit
 from atoll.bootstrap.hosting.startup.next_run import with_earlier_options
-from atoll.bootstrap.hosting.startup.privacy import store_link
+from atoll.bootstrap.hosting.startup.privacy import releasing_link, store_link
 from atoll.bootstrap.hosting.startup.steps import ReadyHost, prepared
 from atoll.bootstrap.hosting.summary import paragraphs
 from atoll.cli.options.arguments import print_json
 from atoll.cli.options.inherited import as_words
 from atoll.cli.options.stored_values import given_values
 from atoll.node.hub.login import expiry_warning
-from atoll.node.reporting.command_warnings import hand_over, print_warning
+from atoll.node.reporting.command_warnings import erase_progress, hand_over, print_warning
 from atoll.node.reporting.terminal import wrap
 from atoll.node.runtime.duties.stay_awake import staying_awake
 from atoll.protocol.base import child_process
@@ -51,7 +51,12 @@ class _Terminal:
         has_command = line.startswith(" ") or "`" in line  # A command stays whole, to be copied.
         if sys.stdout.isatty() and not has_command:
             line = wrap(line, shutil.get_terminal_size().columns)
+        erase_progress()
         typer.echo(line, err=self._is_json)
+
+    def announce(self, step: str) -> None:
+        erase_progress()
+        print(step, end="\r" if sys.stderr.isatty() else "\n", file=sys.stderr, flush=True)
 
     def show_result(self, fields: dict[str, Any], lines: Iterable[str]) -> None:
         if self._is_json:
@@ -127,7 +132,7 @@ def _serve(ready: ReadyHost, terminal: _Terminal) -> int:
     warning = expiry_warning()
     if warning:
         print_warning(warning)
-    with staying_awake(print_warning):
+    with staying_awake(print_warning), releasing_link(ready.host, ready.summary.manifest):
         return run_to_end(serve(server_for(ready), on_serving, print_warning), service=True)
 
 

@@ -47,6 +47,12 @@ def hand_over() -> None:
     os.environ[HANDED_OVER] = json.dumps(list(_untold))
 
 
+def erase_progress() -> None:
+    """Erase a terminal's line that has ended with a carriage return, so that a shorter one can replace it."""
+    if sys.stderr.isatty():
+        print("\x1b[K", end="", file=sys.stderr, flush=True)
+
+
 def print_warning(message: str) -> None:
     """Print a warning on standard error, and remember it."""
     message = _reworded(message)
@@ -54,6 +60,7 @@ def print_warning(message: str) -> None:
     if printable(message) in _printed_before:
         _printed_before.remove(printable(message))
         return
+    erase_progress()
     print(f"atoll: warning: {printable(message)}", file=sys.stderr, flush=True)
 
 

@@ -77,7 +77,8 @@ def model_notes(manifest: Manifest, tables: Tables, most_nodes: int | None = Non
         lines.append(f"training: {inner.optimizer} with a peak learning rate of {rate:g}, batch {inner.batch}{length}")
     notes = Notes(lines, details=stages[:-1])  # The last line sums up the stages.
     notes.add(Notes(_pause_lines(manifest)))
-    notes.add(Notes.caution(*describe_protection(manifest, most_nodes)))
+    gaps = describe_protection(manifest, most_nodes)
+    notes.add(Notes.caution(*gaps) if manifest.access.admits_strangers else Notes(gaps))
     return notes
 
 

@@ -2,7 +2,8 @@
 
 Tickets name the servers that accept them, and only a server's state folder knows which ones have been revoked. A new
 folder with the same identity would accept them all again. So the folders that get the identity are noted, and a
-further one gets it only while all of those show that nothing has been revoked.
+further one gets it only while all of those show that nothing has been revoked. A folder that is lost, or is on
+another machine, cannot show that. A trial therefore withdraws its note when it ends, if it has revoked nothing.
 """
 
 import contextlib
@@ -34,13 +35,10 @@ def give_prepared_link(run_files: Path, state: Path, manifest: Manifest) -> str 
     if link is None or files.is_private:
         return None
     identity = load_identity(prepared.identity)
-    notes = _note_files(prepared, identity.peer_id)
-    earlier = _read_notes(notes)
+    earlier = _read_notes(_note_files(prepared, identity.peer_id))
     for folder in (*earlier, *_folders_of_server(link)):
-        if LinkFiles(folder).read() != link:
-            return f"may have been replaced, because the server in {folder} no longer has it"
-        if TicketFile(folder, manifest.run_id).has_revocations():
-            return f"would bring back the invitations that the server in {folder} has revoked"
+        if obstacle := _obstacle_in(folder, link, manifest):
+            return obstacle
     server = load_or_create_identity(state / "identity.key", identity)
     if not link.issue.ticket.names(server.peer_id):
         return f"was signed for another server than {state / 'identity.key'}"
@@ -48,13 +46,38 @@ def give_prepared_link(run_files: Path, state: Path, manifest: Manifest) -> str 
         files.write(link)
     except OSError as error:
         raise folder_error(state, error) from None
-    _write_notes(notes, [*earlier, state.absolute()])
+    note_server(run_files, state, identity.peer_id)
+    return None
+
+
+def note_server(run_files: Path, state: Path, server: str) -> None:
+    """Note that a state folder has the prepared identity, whose peer id is ``server``."""
+    notes = _note_files(PreparedLink(run_files), server)
+    folders = _read_notes(notes)
+    _write_notes(notes, list(dict.fromkeys([*folders, state.absolute()])))
+
+
+def withdraw_note(run_files: Path, state: Path, server: str, manifest: Manifest) -> None:
+    """Undo :func:`note_server` for a server that has stopped, unless it has revoked anything."""
+    prepared = PreparedLink(run_files)
+    link = prepared.read(manifest)
+    if link is None or _obstacle_in(state, link, manifest):
+        return
+    notes = _note_files(prepared, server)
+    _write_notes(notes, [folder for folder in _read_notes(notes) if folder != state.absolute()])
+
+
+def _obstacle_in(folder: Path, link: PrivateLink, manifest: Manifest) -> str | None:
+    if LinkFiles(folder).read() != link:
+        return f"may have been replaced, because the server in {folder} is missing or no longer has it"
+    if TicketFile(folder, manifest.run_id).has_revocations():
+        return f"would bring back the invitations that the server in {folder} has revoked"
     return None
 
 
 def _note_files(prepared: PreparedLink, server: str) -> list[Path]:
     """Return where the folders are noted: beside the link, and for this user, since the first may be read-only."""
-    notes = [prepared.folder / f"{server}.folders"]
+    notes = [prepared.folder / f"{server}.folders"] if prepared.exists else []
     with contextlib.suppress(AtollError):  # The user has no home folder.
         notes.append(state_home() / "pages" / f"{server}.folders")
     return notes

@@ -18,6 +18,9 @@ class CommandLine(Protocol):
     def say(self, line: str) -> None:
         """Print a line for the organiser."""
 
+    def announce(self, step: str) -> None:
+        """Name a long step within :meth:`showing_progress`. On a terminal, the next line replaces it."""
+
     def showing_progress(self) -> AbstractContextManager[object]:
         """Print progress while data is read within the block."""
 

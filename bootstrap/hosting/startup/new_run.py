@@ -34,7 +34,7 @@ def create_run(host: Host, public: Multiaddr) -> None:
     folder = host.folder
     is_first_server = call.join is None and not folder.identity.exists()
     if call.manifest is not None:
-        take_prepared_link(host, Path(call.manifest))
+        take_prepared_link(host, Path(call.manifest), is_trial=host.options.is_trial(public))
     if is_first_server:
         NameBook(folder.path).add({folder.peer_id(): "bootstrap"})  # `atoll run` sees a new run by it.
     if call.manifest is not None:

@@ -108,7 +108,7 @@ def _complete_request(host: Host) -> PlanRequest:
         name = Path(str(models[0])).name[:64] or "run"
         request = replace(request, draft=draft.with_defaults(read_settings([f"name={name}"])))
     if choice.model:  # That loads transformers, and may ask the Hub.
-        host.command_line.say("planning the run, which reads the model's settings and the data")
+        host.command_line.announce("planning the run, which reads the model's settings and the data")
     return request.with_tokenizer(expects_text=True)
 
 
@@ -175,7 +175,7 @@ def _sign(host: Host, plan: Plan, written: DraftFile, is_trial: bool) -> None:
         return with_new_id(host, permit(manifest))
 
     if request.is_tuned or request.draft.model_choice.model or _is_verbose(host):
-        host.command_line.say("signing the run, which downloads the model and reads the data")
+        host.command_line.announce("signing the run, which downloads the model and reads the data")
     notes = sign_draft(file, host.key_file, amend).notes
     # Signing repeats much of what the draft has said, some of it after the file's name.
     told = {*written.notes.warnings, *(f"{file}: {warning}" for warning in written.notes.warnings)}

@@ -1,7 +1,9 @@
 """Gives a server the private link of its run."""
 
+import contextlib
 import os
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 from atoll.protocol.base.errors import UsageError
@@ -9,7 +11,7 @@ from atoll.protocol.base.state_folder import folder_error
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.signed_manifest import load_signed
 from atoll.protocol.sync.files import files_beside
-from atoll.protocol.watch.first_server import give_prepared_link
+from atoll.protocol.watch.first_server import give_prepared_link, note_server, withdraw_note
 from atoll.protocol.watch.link_files import LinkFiles, PreparedLink
 from atoll.protocol.wire.identity import load_identity
 from atoll.protocol.wire.private_link import PrivateLink, new_secret
@@ -41,7 +43,7 @@ def _is_asked_for(host: Host) -> bool:
     return host.given.run.admit == "link" or (planned is not None and planned.admit == "link")
 
 
-def take_prepared_link(host: Host, source: Path) -> None:
+def take_prepared_link(host: Host, source: Path, *, is_trial: bool) -> None:
     """Start with the link that was signed together with the manifest in ``source``."""
     if host.options.peer or host.given.call.after is not None:
         return  # A further server gets the link from the first, and the next run keeps the earlier one.
@@ -51,6 +53,26 @@ def take_prepared_link(host: Host, source: Path) -> None:
             f"the link of {source} {obstacle}; name the folder of the run's server with --state, or give --key to "
             "sign a new link for this server"
         )
+    if is_trial and obstacle is None and host.folder.link.is_private:
+        host.settings.link_source = str(files_beside(source).absolute())
+
+
+def renew_note(host: Host, *, is_trial: bool) -> None:
+    """Note the folder of an earlier trial again, because it may now revoke tickets. A real server stays noted."""
+    if host.settings.link_source:
+        note_server(Path(host.settings.link_source), host.folder.path, host.folder.peer_id())
+    if not is_trial:
+        host.settings.link_source = ""
+
+
+@contextlib.contextmanager
+def releasing_link(host: Host, manifest: Manifest) -> Iterator[None]:
+    """After a trial in the block, let the manifest's link go to another server, unless anything was revoked."""
+    try:
+        yield
+    finally:
+        if host.settings.link_source:
+            withdraw_note(Path(host.settings.link_source), host.folder.path, host.folder.peer_id(), manifest)
 
 
 def keep_link(host: Host, manifest: Manifest, key: Path | None) -> None:

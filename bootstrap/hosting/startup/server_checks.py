@@ -83,7 +83,8 @@ def check_server(options: ServerOptions, before: ServerOptions, peer: PeerId | N
                 raise
             print_warning(str(error))  # It has worked before, and the network may not be up yet.
     if public.loopback:
-        print_warning(f"only this machine can reach {public.name}; volunteers need another --public-name")
+        if not options.is_trial(public):  # The summary of a trial says so.
+            print_warning(f"only this machine can reach {public.name}; volunteers need another --public-name")
     elif not public.is_websocket:  # A tunnel or proxy reaches the page from this machine.
         _warn_of_hidden_page(options, public)
     return public, from_here(places[0])

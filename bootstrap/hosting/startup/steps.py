@@ -86,6 +86,7 @@ def _set_up(host: Host, public: Multiaddr) -> Summary:
     host.options.recruiting.check(manifest)
     key = permissions.owners_key(host, manifest)
     privacy.keep_link(host, manifest, key)
+    privacy.renew_note(host, is_trial=host.options.is_trial(public))
     sign_succession(host, manifest, key)
     permissions.delegate(host, manifest, key, public)
     permissions.invite_strangers(host, manifest, key)

@@ -126,7 +126,7 @@ class TuningStatus:
         kept = f" It keeps {', '.join(permission.keep)}." if permission.keep else ""
         blocks = [[f"The server tunes the run by itself{aim}.{kept} To withdraw that permission:", f"{command} --off"]]
         if is_brief:
-            blocks = [[f"The server tunes the run by itself{aim}."]]
+            blocks = [[f"The server tunes the run by itself{aim}."]] if aim else []
         if self.until is not None and not has_date:
             others = ",".join(name for name in permission.keep if name != "budget.rounds")
             release = f"atoll run set {address} --key {key} tuning.keep={others}"

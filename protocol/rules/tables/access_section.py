@@ -34,6 +34,11 @@ class AccessSection(Section):
         """Whether each member needs a badge."""
         return self.admit in ("ticket", "earned")
 
+    @property
+    def admits_strangers(self) -> bool:
+        """Whether people whom the owner has not chosen can become members."""
+        return self.admit in ("open", "earned")
+
     @model_serializer(mode="wrap")
     def _without_unused_steering(self, handler: SerializerFunctionWrapHandler) -> Any:
         """Leave these fields out of every dump of a run that does not use them, so that its hashes stay."""

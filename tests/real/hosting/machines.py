@@ -32,6 +32,11 @@ class Machines:
         server = self.start(name, "host", *words, network=network)
         return server, printed(server, "atoll node")[2]
 
+    def replace_link(self, server, **where):
+        """Run the command of the hosting guide, which prints the new link."""
+        words = "ticket", "new-link", f"@{server.state / 'address'}", "--key", str(server.state / "owner.key")
+        return self.succeed(*words, **where)
+
     def command(self, *words, is_organiser=False, network=None):
         env = self.here.environment()
         if not is_organiser:

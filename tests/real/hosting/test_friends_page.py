@@ -12,7 +12,7 @@ from tests.support.slowness import scaled
 
 from ..harness import START, place
 from .machines import CPU, Machines, local_ports, stop
-from .onlooker import commit_together, printed
+from .onlooker import commit_together
 
 pytestmark = [
     pytest.mark.slow,
@@ -50,7 +50,7 @@ def test_the_page_says_why_training_has_stopped_and_its_commands_work(tmp_path):
         assert "The nodes exited when the run ended" in look(page, "#left :text('ann')", "resumed")
         assert problems == []
 
-        new_link = machines.succeed(*printed(server, "atoll ticket")[1:]).stdout.strip()
+        new_link = machines.replace_link(server).stdout.strip()
         look(page, "#private", "locked")
         assert (page.title(), "bob" in page.content()) == ("atoll", False)
         page, problems = open_page(browser, new_link)

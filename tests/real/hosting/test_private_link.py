@@ -35,7 +35,7 @@ def test_a_link_opens_the_run_until_it_is_replaced(tmp_path):
             assert (refused.returncode, refused.stdout) == (4, "")
             assert "is private; ask" in refused.stderr
 
-        new_link = machines.succeed(*printed(server, "atoll ticket")[1:]).stdout.strip()
+        new_link = machines.replace_link(server).stdout.strip()
         assert (server.state / "link").read_text().strip() == new_link != link
         assert "has been replaced" in machines.command("status", link).stderr
         machines.succeed("status", new_link)
@@ -65,7 +65,7 @@ def behind_nat(machines, internet):
     old_invitation = next(nodes[0].state.glob("pages/*.address")).read_text().strip()
     identities = [node.peer for node in nodes]
 
-    replacing = machines.succeed(*printed(server, "atoll ticket")[1:], network=public)
+    replacing = machines.replace_link(server, network=public)
     assert "2 nodes" in replacing.stderr
     assert [node.ended(START) for node in nodes] == [4, 4]
     new_link = replacing.stdout.strip()

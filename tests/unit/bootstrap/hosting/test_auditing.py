@@ -50,10 +50,10 @@ def planned(preset="demo", **options):
 
 @pytest.mark.slow
 def test_the_observer_audits_a_small_run_and_keeps_its_identity_without_its_folder(host, small, public):
-    said = host(*small, *public).out
+    assert "Audits" not in host(*small, *public).out
     audit = Manifest.load("server/run.toml").audit
     assert audit.remove
-    assert "Audits: by the server " in said
+    assert "Audits: by the server " in host(*public, "--verbose").out
 
     folder = HostFolder(Path("server").absolute())
     for _ in range(2):
@@ -62,14 +62,16 @@ def test_the_observer_audits_a_small_run_and_keeps_its_identity_without_its_fold
         shutil.rmtree("server/observer")
     assert json.loads(host("--json").out)["auditor"] == audit.auditor
     assert "change this one with `atoll run audit`" in host("--no-audit").err
-    assert "this server's observer, which does not run" in host("--no-observer").out
-    assert f"Audits: by {audit.auditor}" in host("--manifest", "server/run.toml", "--skip-check", state="second").out
+    assert "this server's observer, which does not run" in host(*public, "--no-observer").out
+    second = host("--manifest", "server/run.toml", "--skip-check", "--verbose", state="second")
+    assert f"Audits: by {audit.auditor}" in second.out
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["127.0.0.1", "localhost"])
 def test_a_trial_has_no_audits_until_its_organiser_opens_it(host, small, public, name):
-    assert "Audits: none, because this is a trial on one machine." in host(*small, "--public-name", name).out
+    assert "Audits" not in host(*small, "--public-name", name).out
+    assert "Audits: none, because this is a trial on one machine." in host("--verbose").out
     assert not Manifest.load("server/run.toml").audit.auditor
     opened = host(*public).out
     assert "a trial" not in opened
@@ -89,7 +91,7 @@ def test_a_trial_is_audited_on_request_or_to_try_earned_seats(options, is_wanted
 def test_a_run_without_an_auditor_says_why_and_still_has_the_permission(host, small, public, words, reason):
     Path("server").mkdir()
     listed = [f"--set=access.peers={HostFolder(Path('server')).peer_id()},{PEER}"] if "list" in words else []
-    said = host(*small, *public, *words.split(), *listed).out
+    said = host(*small, *public, *words.split(), *listed, "--verbose").out
     audit = Manifest.load("server/run.toml").audit
     assert (audit.auditor, audit.remove) == ("", True)
     assert reason in said

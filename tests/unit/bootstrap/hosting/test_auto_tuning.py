@@ -109,9 +109,9 @@ def test_fine_tuning_without_a_date_gets_the_permission_only_on_request(host):
     tiny_models.write_model(Path("model"))
     words = ["--model", "model", "--lora", "2", "--context", "16", "--gpu", "cpu", "--skip-check"]
     words += ["--data", "private", "--tokens", "50k"]
-    assert "tunes the run by itself" not in host(*words).out
+    assert not json.loads(host(*words, "--json").out)["tunes_itself"]
     assert not permission().server
-    assert "tunes the run by itself" in host(*words, "--auto-tune", state="other").out
+    assert json.loads(host(*words, "--auto-tune", "--json", state="other").out)["tunes_itself"]
 
 
 @pytest.mark.slow_after(3)

@@ -119,7 +119,7 @@ def test_a_host_stores_the_initial_weights_of_a_hugging_face_model_or_warns(host
 @pytest.mark.parametrize("login", ["true", "echo Welcome"])
 def test_the_key_leaves_the_server_only_if_its_copy_is_intact(tmp_path, login):
     (key := tmp_path / "the server's.key").write_bytes(secret := bytes(range(68)))
-    summary = Summary(None, None, public_address("127.0.0.1", (), 7), key, ServerOptions(), "")
+    summary = Summary(None, None, public_address("run.example.org", (), 7), key, ServerOptions(), "")
     script = f'ssh() {{ sh -c "{login}; $2"; }}; {summary.key_lines()[1]}'
     subprocess.run(["sh", "-c", script], cwd=tmp_path, capture_output=True)
     assert [file for file in tmp_path.iterdir() if file.read_bytes() == secret] == [
@@ -188,10 +188,12 @@ def test_a_manifest_from_elsewhere_needs_no_key(host, signed, tmp_path, monkeypa
     monkeypatch.setenv("ATOLL_HTTP", "127.0.0.1:0")
     found = host(*signed, "--data", "text")
     assert list(map(str, parsed("bootstrap", found.server.bootstrap)["data"])) == [str(tmp_path / "text")]
-    assert ("atoll anchor delegate" in found.out, (tmp_path / "server" / "owner.key").exists()) == (True, False)
+    assert ("atoll anchor delegate" in found.out, (tmp_path / "server" / "owner.key").exists()) == (False, False)
     assert (found.server.observer, "of RAM" in found.out) == (None, True)
     assert "ATOLL_HTTP" not in found.server.environment
     assert host("--observer").server.observer == []
+    assert " > " in next(line for line in host("--verbose").out.splitlines() if "atoll anchor delegate" in line)
+    assert "| ssh " in host("--public-name", "run.example.org", "--skip-check").out  # Strangers can join this run.
 
 
 def test_a_known_name_that_fails_at_a_restart_is_only_a_warning(host, signed, monkeypatch):

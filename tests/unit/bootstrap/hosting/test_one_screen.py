@@ -10,7 +10,6 @@ from unittest.mock import Mock
 import pytest
 
 from atoll.__main__ import run
-from atoll.bootstrap.hosting.summary import Summary
 from atoll.bootstrap.peer.duties.page import monitor_events
 from atoll.cli.commands import host_steps
 from atoll.node.reporting import command_warnings
@@ -30,8 +29,8 @@ RUNS = {
     "stages": "--preset demo --data private --stages 2 --nodes 8",
     "date": "--data corpus --days 14 --nodes 12 --admit ticket --expected-hours 18-23",
 }
-
-PROGRESS = ("converting the files", "reading the data", "counting the tokens")
+PUBLIC = "--public-name run.example.org --http *:0 --skip-check"
+PROGRESS = ("converting the files", "reading the data", "counting the tokens", "planning the", "signing the")
 
 
 def check_screen(text, most_lines=24):
@@ -43,8 +42,15 @@ def check_screen(text, most_lines=24):
     assert not JARGON.search(re.sub(r"\d+ heads", "", text))  # Those are attention heads.
 
 
+def check_first_screen(text, entry="#key=", most_lines=15):
+    """The screen of ``atoll host`` ends with what volunteers need, and leaves out what comes later or never."""
+    check_screen(text, most_lines)
+    assert not re.search("not protected|/p2p/|new-link|anchor|ssh |owner's key", text), text
+    assert re.match(f"    atoll node .*{entry}", text.splitlines()[-1]), text
+
+
 def alarms(text):
-    beginnings = ("atoll: warning", "Warning", "not protected", "The bottleneck", "more data", "skipped", "Rounds hold")
+    beginnings = ("atoll: warning", "Warning", "The bottleneck", "more data", "skipped", "Rounds hold")
     return {line for line in text.splitlines() if line.startswith(beginnings)}
 
 
@@ -54,7 +60,7 @@ def say(host, capsys, monkeypatch):
         if line.startswith("host"):
             done = host(*line.split()[1:])
             assert done.code == 0, done.err
-            return done.out + done.err
+            return done.err + done.out
         assert run(line.split()) == 0
         return "".join(capsys.readouterr())
 
@@ -75,10 +81,13 @@ def check_commands(say, options):
     plan = say(f"plan {options} -o short.toml")
     hosted = say(f"host {options}")
     check_screen(plan)
-    check_screen(hosted, most_lines=20)
+    if "--admit ticket" in options:  # Three more lines say how to watch and how to invite.
+        check_first_screen(hosted, "INVITATION", most_lines=18)
+    else:
+        check_first_screen(hosted)
     assert wanted == alarms(plan)
     assert wanted <= alarms(hosted)
-    for part in ("tokens", "server traffic", "A volunteer needs", "http://127.0.0.1:8080", "    atoll node "):
+    for part in ("tokens", "server traffic", "A node needs", "http://127.0.0.1:8080", "    atoll node "):
         assert part in hosted
     if "--days" not in options:
         check_screen(say(f"manifest new {options}"))
@@ -108,20 +117,18 @@ def test_a_new_run_fits_a_screen_with_all_its_warnings(say, kind):
 )
 def test_a_host_without_a_source_url_says_once_how_to_pass_atoll_on(say, monkeypatch, is_local, options, install):
     monkeypatch.setattr(recruiting, "_own_source", lambda: None)
-    monkeypatch.setattr(Summary, "_is_local", is_local)
     corpus(Path("corpus"))
-    hosted = say(f"host --preset demo --data corpus {options}")
+    hosted = say(f"host --preset demo --data corpus {options} {'' if is_local else PUBLIC}")
     assert re.findall(r"uv tool install --python 3.15 .*", hosted) == ([install] if install else [])
     assert hosted.count("git archive -o atoll.zip HEAD") == ("atoll.zip" in (install or ""))
     if options != "--verbose":
-        check_screen(hosted)
+        check_first_screen(hosted)
 
 
 @pytest.mark.slow
-def test_a_run_with_a_link_fits_a_screen(say, monkeypatch):
-    monkeypatch.setattr(Summary, "_is_local", False)
+def test_a_run_with_a_link_fits_a_screen(say):
     corpus(Path("corpus"))
-    check_screen(say("host --preset demo --data corpus"))
+    check_first_screen(say(f"host --preset demo --data corpus {PUBLIC}"))
 
 
 @pytest.mark.slow
@@ -135,10 +142,10 @@ def test_a_small_fine_tune_fits_a_screen_and_gets_no_useless_advice(say):
     hosted = check_commands(say, options)
     rows = [line for line in hosted.replace(str(Path.cwd()), "").splitlines() if not line.startswith(PROGRESS)]
     assert sum(math.ceil(len(row) / 80) for row in rows) <= 24, hosted
-    assert "too small for enough nodes" in hosted
     assert "rehearsal: 10%" in hosted
     assert "so all is trained" in hosted
     assert "--nodes 4" not in hosted
+    assert "too small for enough nodes" in say(f"host {options} --admit open --state open")
     printed = say(f"plan {options} --json")
     assert "loading transformers" in printed
     fields, _ = json.JSONDecoder().raw_decode(printed)
@@ -191,19 +198,23 @@ def test_the_plan_of_a_live_run_fits_a_screen(homes):
 def test_volunteers_get_the_url_only_if_it_lets_them_join(say, options, entry):
     said = say(f"host --preset demo --data private --skip-check {options}")
     assert f"atoll node {entry}" in said
-    assert said.count("Watch it at http://127.0.0.1:8080/") == 1
+    assert said.count("http://127.0.0.1:8080") == 1
 
 
 @pytest.mark.slow_after(1)
-@pytest.mark.parametrize("admit", ["open", "ticket"])
-def test_a_script_finds_the_full_address(say, admit, monkeypatch):
-    monkeypatch.setattr(os, "isatty", lambda descriptor: False)
-    assert re.search(r"atoll:\w{64}@/ip4/\S+\n", say(f"host --preset demo --data private --admit {admit}"))
+@pytest.mark.parametrize("is_terminal", [True, False])
+def test_a_trial_of_a_signed_manifest_says_nothing_of_later_steps(say, monkeypatch, is_terminal):
+    monkeypatch.setattr(os, "isatty", lambda descriptor: is_terminal)
+    say("manifest new --preset demo --data private")
+    say("manifest sign run.toml --key owner.key")
+    check_first_screen(say("host --manifest run.toml"))
 
 
 @pytest.mark.slow
 def test_the_advised_quorum_closes_the_gap(say):
-    assert "not protected" not in say("host --preset demo --data private --admit ticket --nodes 64 --quorum 17")
+    options = "--preset demo --data private --admit open --nodes 64"
+    assert "--quorum 17" in say(f"host {options} --state first")
+    assert "not protected" not in say(f"host {options} --quorum 17")
     assert Manifest.load("server/run.toml").round.quorum == 17
 
 

@@ -12,6 +12,7 @@ import atoll
 from atoll.__main__ import run
 from atoll.bootstrap.hosting.options import ServerOptions
 from atoll.bootstrap.hosting.summary import Summary
+from atoll.cli.commands import host_steps
 from atoll.protocol.base.state_folder import state_home
 from atoll.protocol.membership.ticket_file import TicketFile
 from atoll.protocol.rules.manifest import Manifest
@@ -25,6 +26,7 @@ from tests.real.harness import OWNER, small_manifest, text_folder
 from tests.support.hosting import free_port
 
 LINK = re.compile(r"http://127\.0\.0\.1:8080/#key=[a-z2-7]{26}")
+PUBLIC = "--public-name", "run.example.org", "--skip-check"
 PLANNED = "--preset", "demo", "--data", "private"
 
 
@@ -76,7 +78,7 @@ def test_an_open_run_stays_as_it_was_signed(host):
 def test_the_host_says_what_plain_http_means_for_a_browser(host, monkeypatch, url):
     monkeypatch.setattr(Summary, "_is_local", False)
     monkeypatch.setattr(Summary, "_public_url", lambda self, local: url)
-    said = host(*sign(admit="ticket"), "--admit", "link").out
+    said = host(*sign(admit="ticket"), "--admit", "link", "--verbose").out
     assert ("steal the link from a browser" in said) == url.startswith("http:")
 
 
@@ -147,7 +149,7 @@ def test_a_server_with_an_identity_of_its_own_needs_the_key(host):
     Path("server/identity.key").touch(0o600)
     Path("server/identity.key").write_bytes(OWNER.marshal())
     assert "or give --key" in host("--manifest", "run.toml").errors[0]
-    assert "Only those with the link can join" in host("--manifest", "run.toml", "--key", "owner.key").out
+    assert "The private link also opens" in host("--manifest", "run.toml", "--key", "owner.key").out
 
 
 def test_a_draft_that_was_open_by_default_is_signed_only_after_a_choice(host, capsys):
@@ -244,10 +246,41 @@ def replace_link_without_notes(folder, manifest):
 )
 def test_what_has_been_revoked_does_not_work_again_in_a_new_folder(host, end):
     by_hand()
-    first = LINK.findall(host("--manifest", "run.toml").out)
+    first = LINK.findall(host("--manifest", "run.toml", *PUBLIC).out)
     assert LINK.findall(host("--manifest", "run.toml", state="trial").out) == first != []
     old = LinkFiles(Path("server")).read()
     end(Path("server"), Manifest.load("run.toml"))
     assert "or give --key" in host("--manifest", "run.toml", state="new").errors[0]
     assert LINK.findall(host("--manifest", "run.toml", "--key", "owner.key", state="new").out) not in ([], first)
     assert not old.issue.ticket.names(load_identity("new/identity.key").peer_id)
+
+
+def move_to_a_server(monkeypatch):
+    """Leave the laptop's state folder and its home behind."""
+    shutil.rmtree("laptop")
+    monkeypatch.setenv("XDG_STATE_HOME", str(Path("other-home").absolute()))
+
+
+@pytest.mark.slow_after(2)
+def test_a_manifest_that_was_tried_on_a_laptop_needs_no_key_on_the_server(host, monkeypatch):
+    by_hand()
+    tried = LINK.findall(host("--manifest", "run.toml", state="laptop").out)
+    assert host(state="laptop").code == 0
+    move_to_a_server(monkeypatch)
+    assert LINK.findall(host_elsewhere(host)) == tried != []
+
+
+@pytest.mark.slow_after(2)
+@pytest.mark.parametrize("end", [replace_link, revoke_a_ticket, None], ids=["replaced", "revoked", "opened"])
+def test_a_trial_that_has_revoked_or_was_opened_keeps_its_link_from_the_server(host, monkeypatch, end):
+    async def serve(server, on_serving, warn):
+        if end is not None:
+            end(Path("laptop"), Manifest.load("run.toml"))
+        return 0
+
+    by_hand()
+    assert host("--manifest", "run.toml", state="laptop").code == 0
+    monkeypatch.setattr(host_steps, "serve", serve)
+    assert host(*(() if end else PUBLIC), state="laptop").code == 0
+    move_to_a_server(monkeypatch)
+    assert "or give --key" in host("--manifest", "run.toml").errors[0]

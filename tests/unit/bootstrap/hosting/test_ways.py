@@ -35,7 +35,7 @@ def test_the_router_names_the_server_and_is_remembered(home, host, router):
     for started in (home("--upnp"), host(is_first=False)):
         assert "--upnp" in started.server.bootstrap
         assert not [word for word in started.server.bootstrap if word.startswith("--announce")]
-        assert "Watch it at http://11.0.0.1:8080/" in started.out
+        assert "    atoll node http://11.0.0.1:8080" in started.out
         assert "If its address changes" in started.out
         assert "at home, use http://127.0.0.1:8080 " in started.out
     assert (router.additions, router.table) == (4, {})
@@ -194,7 +194,7 @@ def test_a_page_on_loopback_needs_no_open_port(host, signed):
 
 def test_a_run_on_one_machine_gets_no_advice_for_a_public_server(host):
     done = host("--preset", "demo", "--data", "private")
-    assert done.err.count("only this machine can reach") == 1
+    assert (done.out + done.err).lower().count("only this machine can") == 1
     assert "(assumed)" in done.out + done.err
     assert "Keep TCP" not in done.out
     assert "owner's key" not in done.out
