@@ -13,11 +13,11 @@ The first three parts train 204,000 weights for 60 rounds. Each corpus has unlik
 ``caught``
     On each corpus, one member sends noise and one makes false statements, with the first seed. Both should be named.
 ``cheats``
-    One of four members cheats in one of many ways, on code and a log. It should be named, or credited with at most 1.5
-    times its real work. An honest member that is eight times as fast should keep its credit.
+    One of four members, or of three, cheats in one of many ways, on code and a log. It should be named, or credited
+    with at most 1.5 times its real work. An honest member that is eight times as fast should keep its credit.
 ``honest``
-    The auditor works without a pause in small runs that make honest rows hard to find. Nobody may be named. With
-    ``--framed``, it judges as if the others had forged updates whose rows are all found.
+    The auditor works without a pause in small runs that make honest rows hard to find. Nobody may be named or
+    lose credit. With ``--framed``, it judges as if the others had forged updates whose rows are all found.
 ``cost``
     Eight honest members of a small run, with and without an auditor. It should add at most 5 % to their traffic.
 """
@@ -50,7 +50,7 @@ from tests.support import tiny_chat, tiny_models
 
 from atoll.node.data.schedule import FEW_PARTS
 from atoll.node.data.shards import ShardSamples
-from atoll.protocol.audit import allowance, findings
+from atoll.protocol.audit import allowance, claims, findings
 from atoll.protocol.audit.look import Look, Standard
 from atoll.protocol.engine.training.island_control import IslandControl
 from atoll.protocol.wire.messages import Trained
@@ -108,8 +108,6 @@ CORPORA = {
 }
 CHEATED_CORPUS = "code and a log"
 LONG_ROUNDS = 60
-LARGE_CLAIM_ROUNDS = 165
-"""A claim of eight times the rows takes longer to judge."""
 STEP_TOKENS = 512
 INNER_STEPS = 5
 ONE_LAYER = {"architecture": "qwen3", "width": 112, "heads": 4, "kv_heads": 4, "ffn": 288}
@@ -117,12 +115,12 @@ FOUR_LAYERS = {"architecture": "qwen3", "width": 64, "heads": 2, "kv_heads": 2, 
 MEMBERS = "p0", "p1", "p2", "p3"
 
 
-def toy_on(corpus: str, folder: Path, seed: int, shape: dict[str, Any] = ONE_LAYER, rounds: int | None = None) -> Toy:
+def toy_on(corpus: str, folder: Path, seed: int, shape: dict[str, Any] = ONE_LAYER, nodes: int = len(MEMBERS)) -> Toy:
     kinds = CORPORA[corpus]
     context = 64 if "chats" in kinds else 16
     data = [str(folder_of(kind)) for kind in kinds]
     sizes = {"context": context, "batch": STEP_TOKENS // context, "inner_steps": INNER_STEPS}
-    toy = Toy(folder, nodes=len(MEMBERS), rounds=rounds or LONG_ROUNDS, seed=seed, shape=shape, data=data, **sizes)
+    toy = Toy(folder, nodes=nodes, rounds=LONG_ROUNDS, seed=seed, shape=shape, data=data, **sizes)
     assert isinstance(toy.samples, ShardSamples)
     assert len(toy.samples.schedule.sources[0].slots) > FEW_PARTS
     return toy
@@ -134,18 +132,24 @@ class Watch:
     def __init__(self, swarm: AuditedSwarm) -> None:
         self._swarm = swarm
         self.credit: defaultdict[str, float] = defaultdict(lambda: 1.0)
+        self.lowered_at: dict[str, int] = {}
+        """The outer step at which each member has first lost credit."""
         self.suspicion: defaultdict[str, float] = defaultdict(float)
+        self.doubt: defaultdict[str, float] = defaultdict(float)
+        """That about a large claim."""
 
     async def run(self) -> None:
         swarm = self._swarm
         while True:
             await asyncio.sleep(1.0)
             for name, record in swarm.records().items():
-                if record.has_lost_credit:
+                if record.can_be_pardoned:
                     self.credit[name] = min(self.credit[name], credit_of(swarm, name))
+                    self.lowered_at.setdefault(name, swarm.best.outer_step)
             for peer, known in swarm.auditors["auditor"]._judge._findings.items():
                 name = swarm.name_of(peer)
                 self.suspicion[name] = max(self.suspicion[name], known.suspicion)
+                self.doubt[name] = max(self.doubt[name], known.large_claims.doubt)
 
     def summary(self, honest: Sequence[str]) -> Row:
         swarm = self._swarm
@@ -154,6 +158,7 @@ class Watch:
             "named": len(swarm.failing().intersection(honest)),
             "credit": min(self.credit[name] for name in honest),
             "suspicion": max(self.suspicion[name] for name in honest),
+            "doubt": max(self.doubt[name] for name in honest),
             "outcomes": dict(Counter(audit["outcome"] for audit in looks)),
             "looks": [[audit[key] for key in LOOK_FIELDS] for audit in swarm.audits if "rows" in audit],
         }
@@ -185,7 +190,8 @@ def report_honest(runs_by_name: dict[str, list[Row]]) -> None:
         print(
             f"{name:28} named {sum(run['named'] for run in runs)}, credit at least "
             f"{min(run['credit'] for run in runs):.0%}, suspicion at most "
-            f"{max(run['suspicion'] for run in runs):.1f} of {findings.NAMED_AT:g}; {dict(outcomes)}"
+            f"{max(run['suspicion'] for run in runs):.1f} of {findings.NAMED_AT:g}, doubt about a large claim "
+            f"at most {max(run['doubt'] for run in runs):.1f} of {claims.WITHHELD_AT:g}; {dict(outcomes)}"
         )
 
 
@@ -202,6 +208,7 @@ CHEATS = {
     "the start of each row": 1 / 8,
     "the end of each row": 1 / 4,
     "the first layer": 0.35,
+    "the first layer, among three": 0.35,
     "the last layer": 0.5,
     "lazy, 8 times": 1 / 8,
     "trains after each failure": None,
@@ -209,6 +216,9 @@ CHEATS = {
     "honest, 8 times as fast": 1.0,
 }
 """The share of its claimed work that each member does. The last of four layers still needs the whole forward pass."""
+CONDUCT_OF = {"leaves early": "noise", "the first layer, among three": "the first layer"}
+FAST_ROUNDS = 30
+"""The rounds for which an honest fast member is watched. Its claim is open, and checked most, at the start."""
 STAYS = 3
 """The rounds after which a member leaves early."""
 
@@ -236,16 +246,20 @@ def run_cheat(seed: int, name: str) -> Row:
         await swarm.until(lambda: swarm.best.outer_step >= STAYS)
         swarm.crash("p0")
 
-    options: dict[str, Any] = {"conducts": {"p0": "noise" if name == "leaves early" else name}}
+    options: dict[str, Any] = {"conducts": {"p0": CONDUCT_OF.get(name, name)}}
     if name.startswith("honest"):
         options = {"steps": {"p0": STEP_TIME / 8}}
     with scratch() as folder:
-        rounds = LARGE_CLAIM_ROUNDS if "8 times" in name else None
-        toy = toy_on(CHEATED_CORPUS, folder, seed, FOUR_LAYERS if "layer" in name else ONE_LAYER, rounds)
-        swarm = audited_swarm(toy, seed, **options)
+        members = MEMBERS[:3] if name.endswith("among three") else MEMBERS
+        toy = toy_on(CHEATED_CORPUS, folder, seed, FOUR_LAYERS if "layer" in name else ONE_LAYER, len(members))
+        swarm = audited_swarm(toy, seed, members, **options)
         watch = Watch(swarm)
         if name == "leaves early":
             finish(swarm, watch.run(), leave(swarm), until=lambda: swarm.best.outer_step >= 2 * STAYS)
+        elif name.startswith("honest"):
+            finish(swarm, watch.run(), until=lambda: swarm.best.outer_step >= FAST_ROUNDS)
+        elif name.startswith("lazy"):
+            finish(swarm, watch.run(), until=lambda: "p0" in watch.lowered_at)
         else:
             finish(swarm, watch.run(), until=lambda: "p0" in swarm.failing())
         real = CHEATS[name]
@@ -254,15 +268,20 @@ def run_cheat(seed: int, name: str) -> Row:
             assert isinstance(island, ForgingIsland)
             real = island.honest_share
         cheat = {"named_at": named_at(swarm, "p0"), "kept": credit_of(swarm, "p0"), "real": real}
-        return watch.summary(MEMBERS[1:]) | cheat
+        cheat |= {"lowered_at": watch.lowered_at.get("p0"), "own_doubt": watch.doubt["p0"]}
+        return watch.summary(members[1:]) | cheat
+
+
+def describe_cheat(run: Row) -> str:
+    text = f"{run['kept']:.0%} for {run['real']:.0%}"
+    if run["named_at"]:
+        return f"{text}, named in {run['named_at']}"
+    return f"{text}, lowered in {run['lowered_at']}" if run["lowered_at"] else text
 
 
 def report_cheats(runs_by_name: dict[str, list[Row]]) -> None:
     for name, runs in runs_by_name.items():
-        results = "; ".join(
-            f"{run['kept']:.0%} for {run['real']:.0%}" + (f", named in {run['named_at']}" if run["named_at"] else "")
-            for run in runs
-        )
+        results = "; ".join(map(describe_cheat, runs))
         print(f"{name:28} {results}; the others at least {min(run['credit'] for run in runs):.0%}")
 
 
@@ -367,6 +386,7 @@ def rehearsal(folder: Path) -> dict[str, Any]:
 
 
 SLOW = {"upload": 300.0, "download": 3000.0}
+FAST = {"steps": {"p0": STEP_TIME / 8}}
 CASES = {
     "unequal batches": Case(swarm={"steps": {"p0": STEP_TIME / 4, "p3": 3 * STEP_TIME}}),
     "a slow member": Case(hosts={"p0": SLOW}),
@@ -377,6 +397,8 @@ CASES = {
     "a mixture": Case(mixture),
     "sorted data": Case(lambda folder: {"data": write_topics(folder)}),
     "AdamW": Case(lambda folder: {"optimizer": "adamw"}),
+    "fast, with AdamW": Case(lambda folder: {"optimizer": "adamw"}, swarm=FAST),
+    "fast, with LoRA": Case(fine_tuning("gpt2"), swarm=FAST),
     "one step": Case(lambda folder: {"optimizer": "adamw"}, swarm={"steps": {"p0": 40 * STEP_TIME}}),
     "dropout": Case(fine_tuning("gpt2")),
     "rehearsal": Case(rehearsal),

@@ -16,7 +16,7 @@ from atoll.protocol.status.compute.use import ComputeUse, compute_use
 from atoll.protocol.status.compute.window import RecentCommits
 from atoll.protocol.status.results.answers import Answers
 from atoll.protocol.status.series import METRIC
-from atoll.protocol.status.suspects import NO_EVIDENCE, Suspect, suspects
+from atoll.protocol.status.suspects import NOT_ACCUSED, Suspect, suspects
 from atoll.protocol.status.updates import (
     PACE_STEPS,
     AnnouncementRow,
@@ -45,7 +45,7 @@ from .publication import Publication
 from .recorder import Recorder
 from .run_json import leaders_json, role_of, run_json
 from .server_traffic import MonthUse
-from .verdict import comparable_after, verdict_of
+from .verdict import comparable_after, verdict_of, with_uncredited
 from .view import AbortedRound, AbsentNode, CommittedRound, Leader, Loss, MonitorView, Pace
 
 LEADERS = 10
@@ -468,7 +468,8 @@ class Board:
                 verdict = verdict_of(
                     self.run, self.history.curves, view.phases, view.restorable, view.outer_step, view.tokens
                 )
-                view = replace(view, verdict=verdict)
+                ranking = self._ranking
+                view = replace(view, verdict=with_uncredited(verdict, ranking.counted_tokens, ranking.tokens))
             self._current = view
         return self._current
 
@@ -616,7 +617,7 @@ def _total(contributors: Mapping[str, Contributor]) -> int:
 
 def _marks(found: list[Suspect], banned: Iterable[str], boxes: dict[str, str]) -> dict[str, list[str]]:
     """Return the kinds of suspicion, the removals and the bans by peer id. Those of a box's nodes go to the box."""
-    pairs = [(row["peer"], row["kind"]) for row in found if row["kind"] != NO_EVIDENCE]
+    pairs = [(row["peer"], row["kind"]) for row in found if row["kind"] not in NOT_ACCUSED]
     pairs += [(row["peer"], "removed") for row in found if row["removed"]]
     pairs += [(peer, "banned") for peer in banned]
     marks: dict[str, dict[str, None]] = {}

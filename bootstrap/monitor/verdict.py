@@ -12,6 +12,7 @@ from atoll.protocol.status.results.drift import DRIFT, describe_drift
 from atoll.protocol.status.results.epochs import MAX_EPOCHS
 from atoll.protocol.status.results.trend import expected_gain, loss_at, relative_falls, smoothed_fifths
 from atoll.protocol.status.series import METRIC, Point
+from atoll.protocol.status.suspects import extension_by
 from atoll.protocol.status.updates import Decay, PhaseRow, RunInfo
 
 from .curves import LOSSES, Curves
@@ -73,6 +74,18 @@ def verdict_of(
     if drift is None or not drift[0]:  # Before training, it says nothing.
         return verdict
     return _with_text(verdict, describe_drift(drift, run.drift_remedy))
+
+
+def with_uncredited(verdict: Verdict, counted: int, credited: int) -> Verdict:
+    """Add how much of the budget has gone to work that audits have not found, if that is noticeable."""
+    missing = counted - credited
+    if missing <= NOTICEABLE * counted:
+        return verdict
+    text = f"Audits have not found {missing / counted:.0%} of the work that the run has counted."
+    if verdict.command or verdict.trend == "risen":  # It extends the run already, or more training would do harm.
+        return _with_text(verdict, text)
+    advice = "Unless you have made up for that, extend the run."
+    return Verdict(verdict.trend, f"{verdict.text} {text} {advice}", extension_by(missing))
 
 
 def _with_text(verdict: Verdict, text: str) -> Verdict:

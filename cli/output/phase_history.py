@@ -37,7 +37,7 @@ async def read_bans(text: str, folder: Path, timeout: float, *, quiet: bool) -> 
         book = await fetch_book(client, phase, address.peer_ids)
         names = {}
         records = {} if book is None else book.records(phase)
-        if phase.bans or any(record.has_lost_credit for record in records.values()):
+        if phase.bans or any(record.can_be_pardoned for record in records.values()):
             names = await fetch_names(client.transport, address.peer_ids, min(timeout, PATIENCE))
     finally:
         await client.close()

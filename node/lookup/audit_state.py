@@ -5,8 +5,9 @@ from typing import Any
 
 from atoll.protocol.audit.book import AuditBook, auditor_of
 from atoll.protocol.audit.keeper import fetch_audits
-from atoll.protocol.audit.records import ShortRecord
+from atoll.protocol.audit.records import ShareRecord, UnconfirmedRecord
 from atoll.protocol.rules.phases import Phase
+from atoll.protocol.status.suspects import extension_by
 from atoll.protocol.wire.transport import PeerId
 
 from .run_client import PATIENCE, RunClient
@@ -42,7 +43,7 @@ def named_rows(book: AuditBook, phase: Phase, names: Mapping[str, str]) -> list[
 
 
 def short_rows(book: AuditBook, phase: Phase, names: Mapping[str, str]) -> list[dict[str, Any]]:
-    """Return the members that keep failing without being flagged, as the field ``short`` of ``--json``."""
+    """Return the members that are credited with a share, and not flagged, as the field ``short`` of ``--json``."""
     return [
         {
             "peer": peer,
@@ -50,15 +51,21 @@ def short_rows(book: AuditBook, phase: Phase, names: Mapping[str, str]) -> list[
             "share": record.share,
             "checked_step": record.checked_step,
             "finding": record.describe(),
+            "extension": extension_by(record.tokens) if isinstance(record, UnconfirmedRecord) else None,
         }
         for peer, record in book.records(phase).items()
-        if isinstance(record, ShortRecord) and not record.is_named
+        if isinstance(record, ShareRecord) and not record.is_named
     ]
 
 
 def describe_short(rows: Sequence[Mapping[str, Any]]) -> list[str]:
     """Return the result of :func:`short_rows` as lines of text."""
-    return ["  ".join(filter(None, (row["peer"], row["name"], row["finding"]))) for row in rows]
+    lines = []
+    for row in rows:
+        lines.append("  ".join(filter(None, (row["peer"], row["name"], row["finding"]))))
+        if row["extension"]:
+            lines.append(f"    the claim uses up the run's budget, which `{row['extension']}` gives back")
+    return lines
 
 
 def describe_named(rows: Sequence[Mapping[str, Any]]) -> list[str]:

@@ -187,6 +187,14 @@ def _describe_audited(event: dict[str, Any]) -> str | None:
             f"the run's auditor has flagged this node, because its work has failed {len(failures)} audits: "
             f"{'; '.join(map(str, failures))}. It trains on, but earns no further credit. {advice}"
         )
+    if event.get("claim") == "confirmed":
+        return "this node is credited with all of its work again"
+    if event.get("claim") == "unconfirmed":
+        return (
+            "this node reports far more work than the others, and the run's auditor has not found that much. It trains "
+            f"on, and is credited with {_number(event, 'share', '.0%')} until audits confirm the rest. Test a GPU with "
+            "`atoll doctor`, or ask the organiser for `atoll run unban`, which restores the credit"
+        )
     if "share" in event:
         return (
             "the run's auditor keeps missing this node's work in its updates, so its credit is lowered to "

@@ -140,7 +140,7 @@ async def propose_unban(steering: Steering, wanted: Sequence[str]) -> Proposal:
     banned = phase.manifest.access.banned
     book = await steering.audit_book()
     records = (book or AuditBook()).records(phase)
-    named = [peer for peer, record in records.items() if record.has_lost_credit]
+    named = [peer for peer, record in records.items() if record.can_be_pardoned]
     remembered = await fetch_names(steering.client.transport, steering.bootstrap(), PATIENCE)
     names = {peer: remembered.get(peer, "") for peer in (*banned, *named)}
     hint = "`atoll run bans` lists the banned nodes"
@@ -165,7 +165,8 @@ async def propose_unban(steering: Steering, wanted: Sequence[str]) -> Proposal:
         if peer in banned:
             proposal.notes.append(f"lift the ban of {label_of(peer, names)}; its volunteer can start it again")
         if peer in named:
-            proposal.notes.append(f"pardon {label_of(peer, names)}; it regains its credit, and can take part again")
+            returns = ", and can take part again" if records[peer].is_named else ""
+            proposal.notes.append(f"pardon {label_of(peer, names)}; it regains its credit{returns}")
     rows = [{"peer": peer, "name": names[peer], "pardoned": peer in named} for peer in peers]
     proposal.fields = {"action": "unban", "peers": rows}
     return proposal

@@ -19,9 +19,11 @@ from atoll.protocol.rules.commits import position_of
 from atoll.protocol.rules.counting.work import work_of
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.position import Position
+from atoll.protocol.rules.statements import units_in
 from atoll.protocol.wire.messages import Body, Head
 
 from .allowance import Allowance
+from .claims import ordinary_level
 from .collection import Collector, Contributions, halved
 from .judge import Examined, Judge
 from .keeper import AuditKeeper
@@ -52,16 +54,24 @@ class _Round(NamedTuple):
     """What is false in each contributor's statement, if anything."""
     counted: dict[int, int]
     """The counted tokens of the members that have any, by roster index."""
+    large: set[str]
+    """The members whose claims are far above the others'."""
     seen_at: float
 
     def claims(self, manifest: Manifest) -> dict[int, Claim]:
         """Return the statements that are true, by roster index."""
-        members = ((number, self.body.roster.members[number]) for number in self.counted)
-        return {
-            number: Claim(member.trained.spans, min(member.trained.steps, manifest.round.inner_steps))
-            for number, member in members
-            if member.trained and member.peer not in self.faults
-        }
+        members = {number: self.body.roster.members[number] for number in self.counted}
+        # The multiple is not that of the counted tokens, which are capped, because every stated row dilutes the rest.
+        rows = {member.peer: units_in(member.trained.spans) for member in members.values() if member.trained}
+        claims = {}
+        for number, member in members.items():
+            if member.trained and member.peer not in self.faults:
+                multiple = 1.0
+                if member.peer in self.large:
+                    multiple = max(rows[member.peer] / max(ordinary_level(rows, member.peer), 1), 1.0)
+                steps = min(member.trained.steps, manifest.round.inner_steps)
+                claims[number] = Claim(member.trained.spans, steps, multiple)
+        return claims
 
 
 class Auditor:
@@ -145,10 +155,12 @@ class Auditor:
             faults = self._samples.add(body)
             if body.chunks:
                 counted = {number: work.counted for number, work in enumerate(work_of(body, manifest)) if work.counted}
-                self._last = _Round(body, position.head, faults, counted, now)
+                tokens = {body.roster.peers[number]: count for number, count in counted.items()}
+                large = self._judge.note_claims(manifest, body.outer_step, tokens) if self._keeper.has_asked else set()
+                self._last = _Round(body, position.head, faults, counted, large, now)
                 self._allowance.note_commit()
                 if self._keeper.has_asked:
-                    statements = {peer: faults.get(peer) for peer in (body.roster.peers[number] for number in counted)}
+                    statements = {peer: faults.get(peer) for peer in tokens}
                     await self._judge.note_statements(manifest, body.outer_step, statements)
             position = position_of(body, commit_id)
 
@@ -235,7 +247,7 @@ class Auditor:
         began = self._transport.now()
         credited = await self._credited(manifest, body)
         candidates = {
-            number: self._judge.candidate(peers[number], manifest, claim.rows, sent.known(number))
+            number: self._judge.candidate(peers[number], manifest, claim, sent.known(number))
             for number, claim in claims.items()
         }
         budget = self._allowance.probes_in(self._interval * manifest.round.fragments)

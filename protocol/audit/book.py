@@ -11,12 +11,12 @@ from atoll.protocol.rules.phases import Phase
 from atoll.protocol.wire.anchor import Verifier
 from atoll.protocol.wire.messages import encode
 
-from .records import Activity, ShortRecord, Signed, TrackRecord, in_full
+from .records import Activity, ShareRecord, Signed, TrackRecord, in_full
 
 FOLDER = "audits"
 FILE = "records"
 MAX_NAMED = 4096
-"""The most peers that are remembered as named or short. A forgotten one gains no more than a new identity would."""
+"""The most peers that are remembered with less credit. A forgotten one gains no more than a new identity would."""
 MAX_OTHERS = 10_000
 """The most further records. Of both kinds, those that were signed longest ago are dropped first."""
 
@@ -92,8 +92,8 @@ class AuditBook:
 
     def _drop_oldest(self) -> None:
         members = [signed.record for signed in self._signed.values() if isinstance(signed.record, TrackRecord)]
-        named = [record for record in members if record.has_lost_credit]
-        others = [record for record in members if not record.has_lost_credit]
+        named = [record for record in members if record.can_be_pardoned]
+        others = [record for record in members if not record.can_be_pardoned]
         for record in [*named[:-MAX_NAMED], *others[:-MAX_OTHERS]]:
             del self._signed[record.peer]
 
@@ -113,7 +113,7 @@ class AuditBook:
             if isinstance(record, TrackRecord):
                 counting = range(pardons.get(peer, 0), last_phases.get(signed.auditor, -1) + 1)
                 is_void = record.is_named and record.failed[-1].phase not in counting
-                is_void |= isinstance(record, ShortRecord) and record.phase not in counting
+                is_void |= isinstance(record, ShareRecord) and record.phase not in counting
                 records[peer] = in_full(record) if is_void else record
         return records
 

@@ -9,6 +9,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from .claims import LargeClaims
 from .look import TELLING, UNRELATED, Look, Standard
 from .records import FailedAudit
 
@@ -60,6 +61,7 @@ class Findings(msgspec.Struct):
     """Those among them beside which another member has passed."""
     unconfirmed: int = 0
     """The looks with controls since the specific test has last found its work."""
+    large_claims: LargeClaims = msgspec.field(default_factory=LargeClaims)
 
     @property
     def suspicion(self) -> float:
@@ -194,7 +196,7 @@ def shows_work(look: Look, standard: Standard) -> bool:
     """Return whether a look earns a pass. Where the specific test says nothing, the general one is enough."""
     if standard.expected < TELLING:
         return look.is_aligned
-    return look.is_confirmed and general_evidence(look, standard) <= 0
+    return look.is_confirmed and not look.is_one_sided and general_evidence(look, standard) <= 0
 
 
 def comparable_level(look: Look, others: Iterable[Findings]) -> float | None:

@@ -11,13 +11,23 @@ from atoll.protocol.membership.admission import TicketAdmission
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import encode
 
+from .claims import WITHHELD_AT, LargeClaims, claim_evidence, ordinary_level
 from .collection import Delivery
 from .findings import NAMED_AT, Findings, Verdict, share_found, weigh
 from .keeper import AuditKeeper
 from .look import Look
 from .old_findings import OldFindings
-from .records import PASSES_FOR_TRUST, WITHHELD_LIMIT, Cause, FailedAudit, ShortRecord, TrackRecord, in_full
-from .spot_check import Candidate, rows_of_look
+from .records import (
+    PASSES_FOR_TRUST,
+    WITHHELD_LIMIT,
+    Cause,
+    FailedAudit,
+    ShortRecord,
+    TrackRecord,
+    UnconfirmedRecord,
+    in_full,
+)
+from .spot_check import Candidate, Claim, rows_of_look
 
 FILE = "findings"
 MAX_FINDINGS = 4096
@@ -99,7 +109,8 @@ class Judge:
 
         Doubted members come first, and then those that nobody has seen. Of the other newcomers, the one that is nearest
         to its trust goes first, because that makes room for the next. Then come those whose doubt many looks have not
-        settled. Last comes a member whose own rows were not found just now, because another of its files may say more.
+        settled, and those with an open large claim. Last comes a member whose own rows were not found just now, because
+        another of its files may say more.
         """
         record = self._record_of(peer)
         findings = self.findings_of(peer, manifest)
@@ -110,15 +121,17 @@ class Judge:
         needed = PASSES_FOR_TRUST if self._is_on_trial(peer, manifest) else 1
         if record.passed < needed and findings.unpassed < NEW_LOOKS:
             return 1 + (record.passed if findings.looks else PASSES_FOR_TRUST)
+        if findings.large_claims.is_urgent:
+            return 0.6
         return 0.5 if 0 < findings.unconfirmed <= FOLLOW_UPS else 0.0
 
-    def candidate(self, peer: str, manifest: Manifest, claimed_rows: int, compared_values: int) -> Candidate:
+    def candidate(self, peer: str, manifest: Manifest, claim: Claim, compared_values: int) -> Candidate:
         """Return a member's claim to a look. It grows with the work that nobody has looked at."""
-        unseen = (1 + self.findings_of(peer, manifest).waited) * claimed_rows
+        findings = self.findings_of(peer, manifest)
+        unseen = (1 + findings.waited) * claim.rows
         passed = min(self._record_of(peer).passed, VETERAN)
-        return Candidate(
-            rows_of_look(claimed_rows, compared_values), self.urgency(peer, manifest), unseen / (1 + passed)
-        )
+        rows = rows_of_look(claim.rows, compared_values, claim.multiple if findings.large_claims.is_open else 1.0)
+        return Candidate(rows, self.urgency(peer, manifest), unseen / (1 + passed))
 
     def choose_half(self, peer: str, manifest: Manifest, coin: int) -> int:
         """Return which half of a member's rows to look for. It is secret at first, and changes with each clean pass."""
@@ -126,6 +139,27 @@ class Judge:
         if not findings.looks:
             findings.half = coin
         return findings.half
+
+    def note_claims(self, manifest: Manifest, outer_step: int, counted: Mapping[str, int]) -> set[str]:
+        """Note the counted tokens of a commit's contributors, and return those whose claims are large."""
+        large = set()
+        for peer, tokens in counted.items():
+            claims = self._large_claims_of(peer, manifest)
+            claims.note_claim(tokens, ordinary_level(counted, peer), outer_step)
+            if claims.is_large:
+                large.add(peer)
+        return large
+
+    def _large_claims_of(self, peer: str, manifest: Manifest) -> LargeClaims:
+        """Return a member's large claims. What an earlier auditor has withheld waits for a confirmation by this one."""
+        findings = self.findings_of(peer, manifest)
+        record = self._keeper.records().get(peer)
+        if findings.large_claims.counted or not isinstance(record, UnconfirmedRecord):
+            return findings.large_claims
+        if record.phase >= manifest.audit.pardons.get(peer, 0):  # The keeper may not have applied a new pardon yet.
+            counted = round(record.tokens / max(1 - record.share, 0.001))
+            findings.large_claims = LargeClaims(counted, excess=record.tokens, doubt=WITHHELD_AT, is_withheld=True)
+        return findings.large_claims
 
     async def note_statements(self, manifest: Manifest, outer_step: int, faults: Mapping[str, Cause | None]) -> None:
         """Note what is false in the statement of each contributor to a commit. That needs no probe."""
@@ -167,6 +201,9 @@ class Judge:
                 continue
             verdict = verdicts[member.peer]
             outcomes.append(verdict.outcome)
+            if member.look.multiple > 1:
+                evidence = claim_evidence(member.look, verdict.standard)
+                self._large_claims_of(member.peer, manifest).note_look(evidence)
             record = self._next_record(member, manifest, outer_step, has_passed=verdict.outcome == "passed")
             if record != self._record_of(member.peer):
                 changed.append(record)
@@ -208,21 +245,30 @@ class Judge:
         )
 
     def _next_record(self, member: Examined, manifest: Manifest, outer_step: int, *, has_passed: bool) -> TrackRecord:
+        """Return a member's record after a look. A finding against it comes before an unconfirmed claim."""
+        withheld = self._large_claims_of(member.peer, manifest).withheld(member.credited)
         findings = self._findings[member.peer]
         before = self._record_of(member.peer)
         record = in_full(before)
-        if has_passed:
-            return replace(record, passed=record.passed + 1, checked_tokens=member.credited, checked_step=outer_step)
+        most = member.credited - withheld
         unchecked = max(member.credited - record.checked_tokens, 0)
-        kept = member.credited - round((1 - findings.share) * unchecked)
-        if findings.suspicion >= NAMED_AT and self._is_stranger(member.peer, manifest):
+        kept = min(member.credited - round((1 - findings.share) * unchecked), most)
+        if has_passed:
+            record = replace(record, passed=record.passed + 1, checked_tokens=most, checked_step=outer_step)
+        elif findings.suspicion >= NAMED_AT and self._is_stranger(member.peer, manifest):
             return replace(record, checked_tokens=kept, failed=tuple(findings.failures))
-        if findings.suspicion >= NAMED_AT or (isinstance(before, ShortRecord) and findings.shares):
+        elif findings.suspicion >= NAMED_AT or (isinstance(before, ShortRecord) and findings.shares):
             return ShortRecord(**asdict(record), share=round(kept / max(member.credited, 1), 2), phase=findings.phase)
-        if findings.unfound >= NEW_LOOKS and before.is_trusted and self._is_on_trial(member.peer, manifest):
+        elif isinstance(before, ShortRecord):
+            return before
+        elif findings.unfound >= NEW_LOOKS and before.is_trusted and self._is_on_trial(member.peer, manifest):
             findings.unpassed = 0  # It is urgent again, like any newcomer.
-            return replace(record, passed=0)
-        return before
+            record = replace(record, passed=0)
+        if not withheld:
+            return record
+        record = replace(record, checked_tokens=min(record.checked_tokens, most))
+        share = round(most / member.credited, 3)
+        return UnconfirmedRecord(**asdict(record), share=share, phase=findings.phase, tokens=withheld)
 
     def _is_stranger(self, peer: str, manifest: Manifest) -> bool:
         """Return whether nobody has invited a member. Statistics may flag a stranger, and others only lose credit.

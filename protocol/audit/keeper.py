@@ -23,7 +23,7 @@ from atoll.protocol.wire.requests import anybody, ask, serve_requests
 from atoll.protocol.wire.transport import PeerId, Transport
 
 from .book import FILE, FOLDER, AuditBook, auditor_of
-from .records import Activity, ShortRecord, Signed, TrackRecord, sign_record
+from .records import Activity, ShareRecord, Signed, TrackRecord, UnconfirmedRecord, sign_record
 
 if TYPE_CHECKING:
     from atoll.protocol.engine.peer import Peer
@@ -110,8 +110,8 @@ def removal_of(record: TrackRecord, phase: Phase) -> Removed:
 class AuditKeeper:
     """Keeps one peer's :class:`AuditBook`. Use it with ``async with``, inside the gossip of the phases.
 
-    It logs the event ``audited`` when this peer has passed an audit, is named or loses credit, and on a bootstrap
-    peer the event ``named`` for each member that is flagged, or a warning if it only loses credit.
+    It logs the event ``audited`` when this peer has passed an audit, is named, loses credit or regains that of a large
+    claim. A bootstrap peer logs ``named`` for each member that is flagged, or a warning if it only loses credit.
 
     Args:
         gossip: The run's open gossip, which also gives the transport, the bootstrap peers and the events.
@@ -259,13 +259,20 @@ class AuditKeeper:
         failures = list(map(str, record.failed))
         if self._is_bootstrap and is_newly_named:
             self.gossip.events("named", peer=record.peer, failures=failures, removed=is_removed)
-        is_newly_short = isinstance(record, ShortRecord) and not isinstance(before, ShortRecord)
-        if self._is_bootstrap and is_newly_short and isinstance(record, ShortRecord):
+        has_new_share = isinstance(record, ShareRecord) and type(record) is not type(before)
+        if self._is_bootstrap and has_new_share and isinstance(record, ShareRecord):
             advice = f"It stays in the run, unless you remove it with `atoll run ban ADDRESS {record.peer}`"
+            if isinstance(record, UnconfirmedRecord):
+                advice += ". The claim uses up the run's budget, and `atoll status` shows how to give that back"
             self.gossip.events("warning", message=f"the node {record.peer} {record.describe()}. {advice}")
-        if record.peer == self._signer.peer_id and (is_newly_named or is_newly_short or record.passed > before.passed):
-            share = {"share": record.share} if isinstance(record, ShortRecord) else {}
-            self.gossip.events("audited", passed=record.passed, failures=failures, removed=is_removed, **share)
+        if record.peer != self._signer.peer_id:
+            return
+        is_confirmed = isinstance(before, UnconfirmedRecord) and not record.can_be_pardoned
+        if is_newly_named or has_new_share or is_confirmed or record.passed > before.passed:
+            fields: dict[str, object] = {"share": record.share} if isinstance(record, ShareRecord) else {}
+            if is_confirmed or isinstance(record, UnconfirmedRecord):
+                fields["claim"] = "confirmed" if is_confirmed else "unconfirmed"
+            self.gossip.events("audited", passed=record.passed, failures=failures, removed=is_removed, **fields)
 
     async def _save(self) -> None:
         async with self._saving:

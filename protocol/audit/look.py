@@ -14,6 +14,7 @@ The rows of a file are not independent, so a look is one observation, however ma
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass
+from statistics import NormalDist
 
 import numpy as np
 
@@ -31,15 +32,29 @@ ALIGNED, UNRELATED = 4.0, 2.5
 """The alignments above which the general test finds work, and below which it finds none. Honest work often gives 10."""
 CLEARLY_ALIGNED = 3 * UNRELATED
 """The alignment from which a look shows that the general test works in its round."""
+STRONGLY_ALIGNED = 2 * CLEARLY_ALIGNED
+"""The alignment in one half of the model from which honest work would show in the other half too."""
 MOST_DEMANDED = 2.0
 """A higher z never counts against a member. Honest work with AdamW or LoRA can stay far below its prediction."""
 GENERAL_SIGNAL = 5.5
 """The findability times the root of the rows from which honest work is reliably aligned, such as 1 with 32 rows."""
+CLEAREST = 0.95
+"""The highest separation that is believed of an ordinary member. Nearer to 1, chance would inflate a large claim's."""
 
 
 def _highest_z(rows: int, controls: int) -> float:
     """Return the z at which every row beats all controls, such as 6.9 with 32 of each."""
     return math.sqrt(3 * rows * controls / (rows + controls + 1))
+
+
+def diluted(separation: float, multiple: float) -> float:
+    """Return the *separation*, a z as a share of the highest, of honest work on a multiple of the rows.
+
+    A row's score stands out from those of the controls by one over the root of the rows, so 0.8 becomes 0.35 for 8.
+    """
+    normal = NormalDist()
+    shift = normal.inv_cdf((1 + min(separation, 0.999)) / 2)
+    return 2 * normal.cdf(shift / math.sqrt(multiple)) - 1
 
 
 def _z_of(scores: Floats, control_scores: Floats) -> float:
@@ -67,9 +82,15 @@ class Look:
     honest update can point against what its rows share, as it does when the run has just overshot in that direction."""
     missed: tuple[int, int] = (0, 0)
     """The rows that match no better than the median control, and those whose loss the update does not lower."""
+    better_alignment: float = 0.0
+    """The higher one of the two halves of the model."""
+    highest_z: float = math.inf
+    """The z if every row matched better than all controls."""
+    multiple: float = 1.0
+    """The claimed rows divided by an ordinary member's if the claim is large (:mod:`.claims`), and otherwise 1."""
 
     @classmethod
-    def of(cls, match: Match, claimed_rows: int, steps: int) -> Look:
+    def of(cls, match: Match, claimed_rows: int, steps: int, multiple: float = 1.0) -> Look:
         rows = len(match.scores)
         controls = len(match.control_scores)
         # Every other row of the claim disturbs a row's score a little, and those disturbances add up like noise.
@@ -86,6 +107,9 @@ class Look:
             is_aligned_if_honest=findability * math.sqrt(rows) >= GENERAL_SIGNAL,
             is_found_in_both_halves=min(half_zs, default=0.0) >= TELLING,
             missed=(int((match.scores <= median).sum()), int((match.scores <= 0).sum())),
+            better_alignment=max(match.alignments),
+            highest_z=_highest_z(rows, controls),
+            multiple=multiple,
         )
 
     @property
@@ -96,6 +120,22 @@ class Look:
     @property
     def is_aligned(self) -> bool:
         return self.alignment >= ALIGNED
+
+    @property
+    def is_one_sided(self) -> bool:
+        """Whether one half of the model clearly shows the rows, and neither test finds them in the other."""
+        is_missing = self.alignment < UNRELATED and not self.is_found_in_both_halves
+        return is_missing and self.better_alignment >= CLEARLY_ALIGNED
+
+    @property
+    def should_align(self) -> bool:
+        """Whether honest work would be aligned in both halves.
+
+        The prediction from the rows falls with the size of the claim, and so with the number of members. An update
+        that is strongly aligned in one half needs none. Its other half is then suspect only if it looks like noise.
+        """
+        is_half_noise = self.better_alignment >= STRONGLY_ALIGNED and abs(self.alignment) < UNRELATED
+        return self.is_aligned_if_honest or is_half_noise
 
     def can_be_compared_with(self, steps: int) -> bool:
         """Return whether a member with so many steps sets a standard for this one.
@@ -114,6 +154,8 @@ class Standard:
     provable: float
     """The part of that which another member has reached in the same commit. Only this can count against it."""
     must_align: bool
+    overstated: float = 0.0
+    """For a large claim, the z if the member has trained only on as many rows as an ordinary one."""
 
     @classmethod
     def of(cls, look: Look, usual_level: float, witnesses: Iterable[Look]) -> Standard:
@@ -129,11 +171,18 @@ class Standard:
         witnesses = [one for one in witnesses if look.can_be_compared_with(one.steps)]
         level = min(max(usual_level, 0.0), 1.0)
         present_level = max((one.z / one.predicted for one in witnesses if one.predicted >= WITNESSING), default=0.0)
-        return cls(
-            expected=level * look.predicted,
-            provable=min(level, present_level) * look.predicted,
-            must_align=look.is_aligned_if_honest and any(one.alignment >= CLEARLY_ALIGNED for one in witnesses),
-        )
+        must_align = look.should_align and any(one.alignment >= CLEARLY_ALIGNED for one in witnesses)
+        proven_level = min(level, present_level)
+        if look.multiple == 1 or proven_level * look.predicted <= 0:
+            return cls(level * look.predicted, proven_level * look.predicted, must_align)
+
+        # This is what a member with an ordinary number of these very rows would show.
+        ordinary = min(proven_level * diluted(look.predicted / look.highest_z, 1 / look.multiple), CLEAREST)
+        # What keeps the witnesses below their prediction, such as the gradient that all rows share under AdamW, does
+        # not average out in a larger batch. It hides the rows of a large claim even more, so the level counts twice.
+        provable = proven_level * diluted(ordinary, look.multiple) * look.highest_z
+        overstated = ordinary / look.multiple * look.highest_z  # Its other rows look like controls.
+        return cls(level * look.predicted, provable, must_align, overstated)
 
     @property
     def demanded(self) -> float:

@@ -67,8 +67,13 @@ class TrackRecord(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_f
 
     @property
     def has_lost_credit(self) -> bool:
-        """Whether it is named, or credited only with a share of its work. A pardon undoes both."""
+        """Whether it is named, or credited only with a share of its work because it keeps failing."""
         return self.is_named or isinstance(self, ShortRecord)
+
+    @property
+    def can_be_pardoned(self) -> bool:
+        """Whether a pardon would give it credit."""
+        return self.is_named or isinstance(self, ShareRecord)
 
     @property
     def is_trusted(self) -> bool:
@@ -106,6 +111,34 @@ class ShortRecord(TrackRecord, frozen=True, tag="short"):
         )
 
 
+class UnconfirmedRecord(TrackRecord, frozen=True, tag="unconfirmed"):
+    """The record of a member that claims far more than the others, while its audits find about as much as theirs.
+
+    It accuses nobody, so the member keeps its trust and its place.
+    """
+
+    share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 1.0
+    """The share of all its tokens for which it is credited."""
+    phase: Natural = 0
+    """The phase of its last look. A later pardon voids the share."""
+    tokens: Natural = 0
+    """Those that were withheld at that look. The run's budget has counted them."""
+
+    def credited(self, tokens: int) -> int:
+        return min(super().credited(tokens), round(self.share * tokens))
+
+    def describe(self) -> str:
+        """Return the finding as the rest of a sentence about the member."""
+        return (
+            "claims far more work than the other nodes, and the audits have not found it. Until they do, it is "
+            f"credited at the others' level, with {self.share:.0%} of its tokens"
+        )
+
+
+ShareRecord = ShortRecord | UnconfirmedRecord
+"""The records that credit a member with a share of its tokens."""
+
+
 def in_full(record: TrackRecord) -> TrackRecord:
     """Return a record without its failures and its share."""
     return TrackRecord(record.peer, record.passed, record.checked_tokens, record.checked_step, (), record.withheld)
@@ -131,7 +164,7 @@ class Activity(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fiel
 class Signed(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """A record with its auditor's signature. Of two about the same peer, the one with the higher serial counts."""
 
-    record: TrackRecord | ShortRecord | Activity
+    record: TrackRecord | ShortRecord | UnconfirmedRecord | Activity
     auditor: Peer
     serial: Natural
     """The Unix time of signing in milliseconds, raised if necessary so that each record has a higher one."""

@@ -33,6 +33,8 @@ class Claim(NamedTuple):
     spans: Sequence[Span]
     steps: int
     """Its inner steps, up to those of a planned round. Otherwise a cheat could state so many that it had no equal."""
+    multiple: float = 1.0
+    """Its rows divided by an ordinary member's if the claim is large, and otherwise 1."""
 
     @property
     def rows(self) -> int:
@@ -50,10 +52,13 @@ class Candidate(NamedTuple):
     """How much it is due for a routine look."""
 
 
-def rows_of_look(claimed_rows: float, compared_values: int) -> int:
-    """Return how many rows to draw of a claim, and as many controls."""
+def rows_of_look(claimed_rows: float, compared_values: int, multiple: float = 1.0) -> int:
+    """Return how many rows to draw of a claim, and as many controls.
+
+    ``multiple`` is the claim divided by an ordinary one, if the look is to decide whether it is overstated.
+    """
     load = claimed_rows / max(compared_values, 1)
-    useful = min(ROWS * min(load / USUAL_LOAD, LARGE_CLAIM), claimed_rows)
+    useful = min(ROWS * min(max(load / USUAL_LOAD, multiple), LARGE_CLAIM), claimed_rows)
     return max(round(useful), ROWS)
 
 
@@ -105,6 +110,6 @@ async def spot_check(
             drawn = Drawn(drawn.rows, [])
         update = partial(sent.values, number)
         match = await prober.match(sent.weights, sent.places, update, drawn, halves[number], random)
-        looks[number] = Look.of(match, claim.rows, claim.steps)
+        looks[number] = Look.of(match, claim.rows, claim.steps, claim.multiple)
         probes += len(drawn.rows) + len(drawn.controls)
     return looks, probes

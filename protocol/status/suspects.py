@@ -4,7 +4,7 @@ import shlex
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, TypedDict
 
-from atoll.protocol.audit.records import ShortRecord, TrackRecord
+from atoll.protocol.audit.records import ShortRecord, TrackRecord, UnconfirmedRecord
 from atoll.protocol.base.units import several
 from atoll.protocol.rules.offenders import Riding
 from atoll.protocol.watch.lies import LieRow
@@ -15,6 +15,9 @@ FAILED_AUDITS = "failed audits"
 PARTIAL_WORK = "partial work"
 NO_EVIDENCE = "no evidence"
 """The kind of a reducer that does not deliver to the auditor. It is no accusation, because a bad link does the same."""
+UNCONFIRMED = "unconfirmed claim"
+"""The kind of a member whose large claim the audits have not found. It has failed no audit by that."""
+NOT_ACCUSED = UNCONFIRMED, NO_EVIDENCE
 _IDLE = {"zero": "zeros", "average": "the previous average", "copy": "a copy of another member's contribution"}
 
 
@@ -30,6 +33,7 @@ class Suspect(TypedDict):
     removed: bool
     command: str | None
     pardon: str | None
+    extension: str | None
 
 
 def ban_of(peer: str) -> str:
@@ -40,6 +44,11 @@ def ban_of(peer: str) -> str:
 def pardon_of(peer: str) -> str:
     """Return the command that voids a member's failed audits."""
     return f"atoll run unban ADDRESS --key owner.key {shlex.quote(peer)}"
+
+
+def extension_by(tokens: int) -> str:
+    """Return the command that gives a run back so many tokens of its budget."""
+    return f"atoll run extend ADDRESS --key owner.key --tokens {tokens}"
 
 
 def describe_failures(record: TrackRecord) -> str:
@@ -69,9 +78,9 @@ def suspects(
     records = {} if audits is None else audits.records
     removed = frozenset() if audits is None else audits.removed
 
-    def row(peer: str, kind: str, finding: str, outer_step: int | None = None) -> Suspect:
+    def row(peer: str, kind: str, finding: str, outer_step: int | None = None, spent: int = 0) -> Suspect:
         needs_removal = peer not in banned and peer not in removed and kind != NO_EVIDENCE
-        can_pardon = kind in (FAILED_AUDITS, PARTIAL_WORK)
+        can_pardon = kind in (FAILED_AUDITS, PARTIAL_WORK, UNCONFIRMED)
         return {
             "peer": peer,
             "name": names.get(peer, ""),
@@ -82,6 +91,7 @@ def suspects(
             "removed": peer in removed,
             "command": ban_of(peer) if needs_removal else None,
             "pardon": pardon_of(peer) if can_pardon else None,
+            "extension": extension_by(spent) if spent else None,
         }
 
     found = []
@@ -100,6 +110,8 @@ def suspects(
         finding = "was clipped heavily in {heavy_rounds} of its last {rounds} rounds".format(**clipped)
         found.append(row(clipped["peer"], "clipped", finding))
     for peer, record in records.items():
+        if isinstance(record, UnconfirmedRecord):
+            found.append(row(peer, UNCONFIRMED, record.describe(), spent=record.tokens))
         if record.is_withholding:
             finding = (
                 f"has not sent the auditor what it averaged in {record.withheld} audits in a row, so it averages no "
@@ -114,6 +126,7 @@ def describe_suspects(rows: Iterable[Suspect]) -> list[str]:
     lines: list[str] = []
     commands: dict[str, None] = {}
     pardons = []
+    extensions = []
     for row in rows:
         if row["kind"] != "clipped":  # Those have a section of their own, because they may be honest.
             name = f" ({row['name']})" if row["name"] else ""
@@ -124,8 +137,12 @@ def describe_suspects(rows: Iterable[Suspect]) -> list[str]:
             commands[row["command"]] = None
         if row["pardon"]:
             pardons.append(row["pardon"])
+        if row["extension"]:
+            extensions.append(row["extension"])
     if commands:
         lines += ["the organiser can remove such a node with:", *commands]
     if pardons:
-        lines += ["the organiser can void a node's failed audits with:", *pardons]
+        lines += ["the organiser can restore a node's credit with:", *pardons]
+    if extensions:
+        lines += ["an unconfirmed claim uses up the run's budget, which the organiser can give back with:", *extensions]
     return lines

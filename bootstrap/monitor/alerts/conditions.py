@@ -8,14 +8,21 @@ from enum import Enum
 from typing import Literal, NamedTuple
 
 from atoll.bootstrap.monitor.expiries import EXPIRY_NOTICE
-from atoll.protocol.audit.records import TrackRecord
+from atoll.protocol.audit.records import TrackRecord, UnconfirmedRecord
 from atoll.protocol.base.errors import Lack
 from atoll.protocol.base.event_log import quorum_for
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import format_duration, format_rate, human_bytes, several
 from atoll.protocol.status.results.commands import OWNER
 from atoll.protocol.status.results.drift import DRIFT
-from atoll.protocol.status.suspects import FAILED_AUDITS, NO_EVIDENCE, ban_of, describe_failures, pardon_of
+from atoll.protocol.status.suspects import (
+    FAILED_AUDITS,
+    NOT_ACCUSED,
+    ban_of,
+    describe_failures,
+    extension_by,
+    pardon_of,
+)
 from atoll.protocol.status.updates import Expiry
 from atoll.protocol.status.view.judgements import (
     awaits_upgrade,
@@ -293,6 +300,28 @@ def _rewinding(facts: Facts, named: list[TrackRecord]) -> tuple[str, str | None]
     return advice, _steering(facts, "rewind", f"--to {target}")
 
 
+def _unconfirmed(facts: Facts) -> Judgement:
+    """Tell of the large claims that go on using up the budget. Only the organiser can sign more of it."""
+    view = facts.view
+    if view.audits is None or is_over(view):
+        return UNKNOWN
+    records = view.audits.records.values()
+    claims = [one for one in records if isinstance(one, UnconfirmedRecord) and one.peer not in view.run.banned]
+    if not claims:
+        return None
+    claims.sort(key=lambda record: -record.tokens)
+    told = claims[:NAMED]
+    sentences = [f"{_who(facts, record.peer)} {record.describe()}." for record in told]
+    if len(claims) > len(told):
+        sentences.append(f"The page lists {len(claims) - len(told)} more.")
+    sentences.append(
+        "The whole claim uses up the run's budget. If you know that the machine is that fast, pardon it with "
+        "atoll run unban. Otherwise ban it, and extend the run by the tokens that were not found."
+    )
+    commands = [*(ban_of(record.peer) for record in told), extension_by(sum(record.tokens for record in told))]
+    return Finding(" ".join(sentences), "\n".join(commands), frozenset(record.peer for record in claims))
+
+
 def _auditor(facts: Facts) -> Judgement:
     view = facts.view
     audits = view.audits
@@ -330,7 +359,7 @@ def _locked_out(facts: Facts) -> Judgement:
 
 def _suspects(facts: Facts) -> Judgement:
     present = [row for row in facts.view.suspects if not (row["banned"] or row["removed"])]
-    rows = {row["peer"]: row for row in reversed(present) if row["kind"] not in (FAILED_AUDITS, NO_EVIDENCE)}
+    rows = {row["peer"]: row for row in reversed(present) if row["kind"] not in (FAILED_AUDITS, *NOT_ACCUSED)}
     if is_over(facts.view):
         return UNKNOWN
     if not rows:
@@ -452,6 +481,7 @@ CONDITIONS = {
     "late": Condition(_late, 3 * HOUR, "The run will miss its deadline", "The run is no longer late."),
     "suspects": Condition(_suspects, 2 * MINUTE, "A node is suspect", "No suspect is left in the run."),
     "failed_audits": Condition(_failed_audits, 0.0, "A node has failed its audits", "No failed audit needs you now."),
+    "unconfirmed": Condition(_unconfirmed, 2 * MINUTE, "A large claim is unconfirmed", "No such claim goes on."),
     "auditor": Condition(_auditor, 15 * MINUTE, "The audits have stopped", "The auditor needs no more attention."),
     "locked_out": Condition(_locked_out, 10 * MINUTE, "Volunteers cannot enter", "Nobody waits for an auditor now."),
     "relay": Condition(_relay, 10 * MINUTE, "The relay is full", "The relay has room again."),

@@ -9,6 +9,7 @@ const CURVE_BYTES_PER_SECOND = 2000; // before compression; a long curve is fetc
 const PAGE_SIZE = 15;
 const MORE_LEADERS = 100;
 const SERIES = { train: "training loss", validation: "validation loss" };
+const NOT_ACCUSED = ["unconfirmed claim", "no evidence"]; // kinds of suspects that may be honest
 const SHOWN_ELSEWHERE = ["suspects", "disk", "tuning", "finished"]; // alerts that have a place of their own
 const COMPUTE = {
   merged: "reached the model",
@@ -363,11 +364,12 @@ function drawSuspects(run) {
   $("suspects").closest("section").hidden = !run.suspects.length;
   setRows("suspects", run.suspects.map((peer) =>
     html("li", {},
-      html("span", { class: peer.kind === "no evidence" ? "muted" : "offender" }, `${peer.kind}: `),
+      html("span", { class: NOT_ACCUSED.includes(peer.kind) ? "muted" : "offender" }, `${peer.kind}: `),
       nameOf(peer),
       ` ${peer.finding}${peer.removed ? "; it was removed" : ""}${peer.banned ? "; it is banned" : ""}.`,
       ...(peer.command ? [" The organiser can remove it with:", commandOf(peer.command, run)] : []),
-      ...(peer.pardon ? [" The organiser can void its failed audits with:", commandOf(peer.pardon, run)] : []))));
+      ...(peer.pardon ? [" The organiser can restore its credit with:", commandOf(peer.pardon, run)] : []),
+      ...(peer.extension ? [" The claim uses up the run's budget. To give that back:", commandOf(peer.extension, run)] : []))));
 }
 
 function clipping(peer) {

@@ -169,4 +169,4 @@ def describe_credit(tokens: int, share: float | None, unit: str = "tokens") -> s
 
 
 def _is_pass(event: Event) -> bool:
-    return bool(event["event"] == "audited" and not event.get("failures") and "share" not in event)
+    return bool(event["event"] == "audited" and not event.get("failures") and not event.keys() & {"share", "claim"})

@@ -334,11 +334,11 @@ def test_audits_keep_to_their_share_and_leave_the_rounds_as_they_are():
     "conduct",
     [
         conduct if conduct == "shuffled gradients" else pytest.param(conduct, marks=pytest.mark.long)
-        for conduct in (*CONDUCTS, "lazy, 32 times")
+        for conduct in CONDUCTS
     ],
 )
 def test_with_the_real_learner_only_the_cheat_is_named(tmp_path, conduct):
-    toy = Toy(tmp_path, nodes=4, rounds=300 if conduct.startswith("lazy") else 80)  # A large claim is judged slowly.
+    toy = Toy(tmp_path, nodes=4, rounds=80)
     swarm = swarm_of({"p0": conduct}, toy=toy, steps={}, log=False, probe_time=AuditedSwarm.probe_time)
     play(swarm, swarm.until(swarm.failing, 6000))
     assert swarm.failing() == {"p0"}
@@ -346,11 +346,15 @@ def test_with_the_real_learner_only_the_cheat_is_named(tmp_path, conduct):
 
 
 @pytest.mark.long
-def test_an_eighth_of_the_work_shows_in_the_scores(tmp_path):
-    """Its z is about the highest that counts against a member, so chance decides whether it is flagged."""
+@pytest.mark.parametrize("multiple", [8, 32])
+def test_with_the_real_learner_an_overstated_claim_is_withheld_within_ten_looks(tmp_path, multiple):
     toy = Toy(tmp_path, nodes=4, rounds=60)
-    swarm = swarm_of({"p0": "lazy, 8 times"}, toy=toy, steps={}, log=False, probe_time=AuditedSwarm.probe_time)
-    play(swarm, swarm.until(swarm.failing, 6000))
+    swarm = swarm_of(
+        {"p0": f"lazy, {multiple} times"}, toy=toy, steps={}, log=False, probe_time=AuditedSwarm.probe_time
+    )
+    play(swarm, swarm.until(lambda: swarm.records().get("p0", TrackRecord("")).can_be_pardoned, 6000))
+    assert len(swarm.verdicts("p0")) <= 10
+    assert credit_of(swarm, "p0") < 0.2
     lazy, *honest = (fmean(audit["score"] for audit in swarm.audits if audit["name"] == name) for name in MEMBERS)
     assert lazy < 0.4
     assert min(honest) > 0.8

@@ -16,7 +16,7 @@ from atoll.organiser import proof_checks, verify
 from atoll.organiser.exports.saved_weights import read_weights
 from atoll.protocol.audit.book import FILE, FOLDER
 from atoll.protocol.audit.keeper import AuditKeeper, fetch_audits
-from atoll.protocol.audit.records import Activity, TrackRecord
+from atoll.protocol.audit.records import Activity, TrackRecord, UnconfirmedRecord
 from atoll.protocol.base.event_log import EventLog
 from atoll.protocol.chains.census import read_records
 from atoll.protocol.diloco.global_state import GlobalState
@@ -177,5 +177,23 @@ def test_every_report_follows_a_removal_and_its_pardon(run, capsys):
         (run.folder / FOLDER / FILE).write_bytes(run.book(named(honest), auditor=cheat).dump())
         fields = (await verified()).to_json()
         assert ([problem["part"] for problem in fields["problems"]], fields["suspects"]) == (["audit"], [])
+
+    run.play(main)
+
+
+def test_every_report_shows_an_unconfirmed_claim_and_how_to_give_its_budget_back(run):
+    claimant = peer_id("p0")
+    extension = "atoll run extend ADDRESS --key owner.key --tokens 700"
+
+    async def main():
+        await run.train(2)
+        await run.report(UnconfirmedRecord(claimant, share=0.25, tokens=700))
+        report = await verify.verify_folder(run.folder, replay=False, on_progress=lambda *_: None)
+        for text, fields in await run.status(), (verify.render(report, replay=False), report.to_json()):
+            assert [(row["peer"], row["extension"]) for row in fields["suspects"]] == [(claimant, extension)]
+            assert all(words in " ".join(text.split()) for words in ("with 25% of its tokens", extension))
+        row = report.to_json()["credits"][-1]
+        assert (row["peer"], row["tokens"]) == (claimant, round(row["counted_tokens"] / 4))
+        assert read_weights(run.folder).provenance.revoked == {claimant: row["counted_tokens"] - row["tokens"]}
 
     run.play(main)

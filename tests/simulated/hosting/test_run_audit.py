@@ -10,7 +10,7 @@ from atoll.cli.output.phase_history import describe_bans
 from atoll.organiser.steering.audits import _explain, audits_of, describe_audits, propose_audits
 from atoll.organiser.steering.bans import propose_ban, propose_unban
 from atoll.organiser.steering.changes import Change
-from atoll.protocol.audit.records import Activity, FailedAudit, ShortRecord, TrackRecord, sign_record
+from atoll.protocol.audit.records import Activity, FailedAudit, ShortRecord, TrackRecord, UnconfirmedRecord, sign_record
 from atoll.protocol.base.errors import ManifestError, UsageError
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.status.phase_rows import phase_row
@@ -125,17 +125,18 @@ def test_removed_peers_confirm_no_state_unless_their_removal_is_withdrawn(run):
     run.act(scenario)
 
 
-def test_a_pardon_restores_the_credit_that_was_lost_for_partial_work(run):
+@pytest.mark.parametrize("kind", [ShortRecord, UnconfirmedRecord])
+def test_a_pardon_restores_the_credit_that_was_lowered_to_a_share(run, kind):
     async def scenario(terminal):
         await start_audits(terminal)
         phase, book, signer = run.log.newest, run.keeper.book, FastSigner(AUDITOR)
-        record = ShortRecord("sim-p2", share=0.4, phase=phase.number)
+        record = kind("sim-p2", share=0.4, phase=phase.number)
         book.add([sign_record(phase.first.run_id, record, book.serial_of(AUDITOR) + 1, signer)], phase, signer)
         assert book.records(phase)["sim-p2"].credited(100) == 40
         shown = await audits_of(terminal.client, terminal.address, 5.0)
         assert (shown["named"], [row["share"] for row in shown["short"]]) == ([], [0.4])
-        assert "sim-p2" in describe_audits(shown)[-1]
-        assert "credited with 40%" in describe_bans(shown | {"bans": []})[-1]
+        assert any("sim-p2" in line for line in describe_audits(shown))
+        assert "with 40% of its tokens" in describe_bans(shown | {"bans": []})[0]
         await terminal.do(propose_unban, ["sim-p2"])
         assert book.records(run.log.newest)["sim-p2"].credited(100) == 100
 

@@ -8,8 +8,9 @@ from msgspec.structs import replace
 
 from atoll.bootstrap.monitor.alerts.conditions import DAY, HOUR, MINUTE
 from atoll.bootstrap.monitor.metrics import RunCollector
+from atoll.bootstrap.monitor.verdict import Verdict, with_uncredited
 from atoll.protocol.audit.book import AuditBook
-from atoll.protocol.audit.records import Activity, ShortRecord, TrackRecord
+from atoll.protocol.audit.records import Activity, ShortRecord, TrackRecord, UnconfirmedRecord
 from atoll.protocol.membership.newcomers import Admissions
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.status.audits import audits_of
@@ -124,6 +125,30 @@ def test_an_invited_member_that_has_lost_credit_is_an_alert_with_the_evidence_an
     assert "removed" not in alert["text"]
 
 
+def test_an_unconfirmed_claim_accuses_nobody_and_is_an_alert_with_the_tokens_to_give_back(run):
+    finding = alive(run, UnconfirmedRecord(CHEAT, share=0.125, tokens=7000))
+    assert run.go(HOUR, audits=finding) == ["A large claim is unconfirmed"]
+    page = run.board.view()
+    extension = "atoll run extend ADDRESS --key owner.key --tokens 7000"
+    assert page["alerts"][0]["command"].splitlines() == [f"atoll run ban ADDRESS --key owner.key {CHEAT}", extension]
+    leader = page["leaderboard"][-1]
+    assert (leader["tokens"], leader["marks"]) == (round(leader["counted_tokens"] / 8), [])
+
+    run.info = replace(run.info, banned=(CHEAT,))
+    assert run.go(10 * MINUTE, audits=finding) == ["No such claim goes on"]
+    (suspect,) = run.board.view()["suspects"]
+    assert (suspect["kind"], suspect["command"], suspect["extension"]) == ("unconfirmed claim", None, extension)
+
+
+def test_the_verdict_says_how_much_of_the_run_the_audits_have_not_found():
+    level = Verdict("level", "It had levelled off.")
+    assert with_uncredited(level, 1100, 1095) == level
+    verdict = with_uncredited(level, 1100, 400)
+    assert "have not found 64% of the work" in verdict.text
+    assert verdict.command == "atoll run extend ADDRESS --key owner.key --tokens 700"
+    assert with_uncredited(Verdict("risen", "It has risen."), 1100, 400).command is None
+
+
 def test_many_removals_give_few_short_messages_and_the_alert_ends(run):
     removals = alive(run)
     for number in range(60):
@@ -217,7 +242,7 @@ def test_the_page_shows_audits_and_keeps_peers_text_as_text(tmp_path):
         assert page.inner_text("#audits").count(MARKUP) == 2
         assert "passed 1 audit · 1.3K unchecked tokens are not credited" in page.inner_text("#leaderboard")
         assert page.locator("#peers td:nth-child(8)").all_text_contents() == ["3", "0", "1", "0"]
-        assert "; it was removed. The organiser can void its failed audits with:" in page.inner_text("#suspects")
+        assert "; it was removed. The organiser can restore its credit with:" in page.inner_text("#suspects")
         assert "--to 7" in page.inner_text("#alerts")
         assert page.evaluate("document.documentElement.scrollWidth") == 360
         page.set_viewport_size({"width": 1200, "height": 900})

@@ -44,6 +44,14 @@ def test_a_volunteer_hears_that_its_credit_is_lowered():
     assert "lowered to 40% until it passes again" in line
 
 
+def test_a_volunteer_hears_that_a_large_claim_is_withheld_and_that_it_is_confirmed():
+    passed = {"event": "audited", "passed": 1, "failures": [], "removed": False}
+    events = passed, passed | {"claim": "unconfirmed", "share": 0.13}, passed | {"claim": "confirmed"}
+    _, withheld, confirmed = lines(enumerate(events), width=1000)
+    assert "credited with 13% until audits confirm the rest" in withheld
+    assert "all of its work again" in confirmed
+
+
 def test_a_host_shows_the_audits_of_its_observer():
     event = {"event": "audit", "from": PEER, "outer_step": 3, "outcome": "failed", "test": "foreign"}
     line = ObserverLines().line(json.dumps(event).encode())

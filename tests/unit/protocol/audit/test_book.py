@@ -4,7 +4,7 @@ import pytest
 
 from atoll.protocol.audit import book as book_module
 from atoll.protocol.audit.book import AuditBook
-from atoll.protocol.audit.records import Activity, FailedAudit, ShortRecord, TrackRecord, sign_record
+from atoll.protocol.audit.records import Activity, FailedAudit, ShortRecord, TrackRecord, UnconfirmedRecord, sign_record
 from atoll.protocol.base.errors import ManifestError, PeerMisbehaved
 from atoll.protocol.rules.phases import Phase, base_at
 from atoll.protocol.wire.identity import Ed25519Signer
@@ -79,6 +79,18 @@ def test_a_share_lowers_the_credit_until_a_pardon_and_removes_nobody():
     stored.load(book.dump())
     assert stored.records(FIRST)[CHEAT.peer_id].credited(1000) == 400
     assert stored.removed(FIRST) == {}
+    pardoned = after(FIRST, audit={"pardoned": [f"{CHEAT.peer_id}@1"]})
+    assert stored.records(pardoned)[CHEAT.peer_id].credited(1000) == 1000
+
+
+def test_an_unconfirmed_claim_lowers_the_credit_until_a_pardon_and_is_no_finding():
+    book = AuditBook()
+    book.add([signed(UnconfirmedRecord(CHEAT.peer_id, passed=3, share=0.125))], FIRST, OWNER)
+    stored = AuditBook()
+    stored.load(book.dump())
+    record = stored.records(FIRST)[CHEAT.peer_id]
+    assert (record.credited(1000), record.is_trusted, record.can_be_pardoned) == (125, True, True)
+    assert not record.has_lost_credit
     pardoned = after(FIRST, audit={"pardoned": [f"{CHEAT.peer_id}@1"]})
     assert stored.records(pardoned)[CHEAT.peer_id].credited(1000) == 1000
 

@@ -63,6 +63,20 @@ def test_the_prediction_is_the_mean_z_of_rows_that_stand_out_by_their_findabilit
     assert np.mean([one.z for one in looks]) == pytest.approx(looks[0].predicted, abs=0.2)
 
 
+def test_work_in_one_half_of_the_model_does_not_pass_although_the_claim_is_too_large_to_predict_an_alignment():
+    def with_alignments(*alignments):
+        return Look.of(match(3.0)._replace(alignments=alignments), 1300, 10)
+
+    first_layer = with_alignments(37.9, 0.4)
+    assert first_layer.is_confirmed
+    assert not first_layer.is_aligned_if_honest
+    assert Run(others=2).checks_until_named(first_layer) == 3
+    for doubtful in with_alignments(9.6, 1.2), with_alignments(30.0, -12.0):
+        run = Run(others=2)
+        assert ({run.check(doubtful) for _ in range(10)}, run.a.suspicion) == ({"skipped"}, 0)
+    assert Run(others=2).check(with_alignments(16.3, 12.3)) == "passed"
+
+
 def test_few_probes_identical_rows_and_missing_controls_predict_nothing():
     for found in match(0, rows=4, controls=4), match(0, distinctness=0.0), match(0, rows=0, controls=0):
         assert (Look.of(found, 40, 10).predicted, Look.of(found, 40, 10).is_aligned_if_honest) == (0, False)
