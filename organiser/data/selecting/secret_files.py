@@ -1,8 +1,8 @@
 """Recognises keys, tokens and files of passwords. A run shares its rows, and a model can repeat what it has seen.
 
 Kingfisher knows the keys of several hundred services. The rules here add private keys, atoll's own secrets, passwords
-in URLs, and any random value with a name such as ``token``. Only Kingfisher's ``Scanner`` is used, which is offline.
-Never validate a finding, because that sends the key to its service.
+in URLs and commands, and any random value with a name such as ``token``. Only Kingfisher's ``Scanner`` is used, which
+is offline. Never validate a finding, because that sends the key to its service.
 """
 
 import functools
@@ -60,15 +60,34 @@ _RANDOM_VALUES = (
     r"/webhooks?/(?:\d+/)?([\w-]{20,})",
     r"://(?:(?<=tgram://)|(?<=discord://)|(?<=slack://))([\w:/@-]{20,})",
 )
-_PASSWORD_VALUE = r"""((?<=["'])[^\s"']{8,200}+(?= ?["'])|[^\s"'`,;()<>\[\]{}]{8,200}+(?![(\[{]))"""
+_PASSWORD_VALUE = r"""((?<=["'])[^\s"']{8,200}+(?= ?["'])|[^\s"'`,;()<>\[\]{}\xe3-\xef]{8,200}+(?![(\[{]))"""
+"""The bytes from E3 begin Chinese, Japanese or Korean text, which follows a password without a space."""
+_TRANSLATIONS = (
+    "passwort|kennwort|mot de passe|contraseña|senha|wachtwoord|lösenord|passord|adgangskode|salasana|hasło|heslo|"
+    "jelszó|parola|şifre|пароль|密码|密碼|パスワード|비밀번호"
+)
+_IN_OTHER_LANGUAGES = f"{_TRANSLATIONS}|{_TRANSLATIONS.title()}".encode().lower().decode()
+"""The words for a password as the rules see them, with only the letters of ASCII in lower case."""
 _PASSWORDS = (
     *(f"{name}{_ASSIGNED}{_PASSWORD_VALUE}" for name in ("pass(?:word|wd|phrase|(?<=_pass))", "pwd", "secret")),
+    f"(?:{_IN_OTHER_LANGUAGES}){_ASSIGNED}{_PASSWORD_VALUE}",
     f"""--password ["']?{_PASSWORD_VALUE}""",
 )
-_IN_URL = r"""://(?!:pserver:)[^\s/:"'<>,]{0,100}+:(?!\d+[?#]\w+=)([^\s/"'<>]{3,200})@(?=[\w\[])"""
+_ARGUMENTS = r"(?: ++[^\s|;&]++){0,12}? ++"
+_ARGUMENT = r""" {0,2}["']?((?<=["'])[^\s"']{3,200}|[^\s"'`,;|)]{3,200})"""
+_PLACED_PASSWORDS = (
+    r"""://(?!:pserver:)[^\s/:"'<>,]{0,100}+:(?!\d+[?#]\w+=)([^\s/"'<>]{3,200})@(?=[\w\[])""",
+    # -p alone asks for the password, and -P3306 is the port.
+    *(rf"{name}[\w-]*+{_ARGUMENTS}-p(?! [^\"']|\d{{1,5}}\b){_ARGUMENT}" for name in ("mysql", "mariadb")),
+    f"sshpass -p{_ARGUMENT}",
+    rf"""curl{_ARGUMENTS}(?:-u|--user) ++["']?[^\s:]*+:(?! ){_ARGUMENT}""",
+)
 _PUBLIC = re.compile(rb"(pub|public|publishable|gpg|gnupg|pgp)[ _-]?key$")
 _PLACEHOLDER = re.compile(rb"(?i)^[$%<\[{/~]|[{}]|/[a-z#]+\d?/|\.\.\.|(.)\1{5}|example|123456|abcdef")
-_SIGN = r"[\w+/.~:-]{16}|://[^\s/]*@|ntfys?://|(?i:private.(key|lines)|pass(w|ph)|_pass|pwd|secret)"
+_SIGN = (
+    r"[\w+/.~:-]{16}|://[^\s/]*@|ntfys?://"
+    f"|(?i:private.(key|lines)|pass(w|ph)|_pass|pwd|secret|mysql|mariadb|sshpass|curl |{_IN_OTHER_LANGUAGES})"
+)
 """Matches a part of every secret. It needs no backtracking, so RE2 can search for it."""
 _SEARCHED_BY_ARROW = 1 << 18
 """From so many bytes, it pays to load pyarrow, whose RE2 is many times faster than Python's patterns."""
@@ -77,7 +96,7 @@ _TOO_GREEDY = re.compile(r"private-key$|gcp-service-account|credential-uri|conne
 """Kingfisher's rules that take more than the secret, such as all prose between two mentions of a key's first line."""
 _WORD_ENDS = bytes(32 if byte > 127 or byte in b"\0,)]}<*!&" else byte for byte in range(256))
 """Kingfisher expects a space or a quotation mark after a key, but prose has punctuation there."""
-_TYPOGRAPHY = {"“": b'  "', "”": b'"  ', "‘": b"  '", "’": b"'  ", "\N{NO-BREAK SPACE}": b"  "}
+_TYPOGRAPHY = {"“": b'  "', "”": b'"  ', "‘": b"  '", "’": b"'  ", "\N{NO-BREAK SPACE}": b"  ", "：": b":  "}
 """What word processors put around a value, and as many bytes of ASCII."""
 _IN_WORDS = re.sub(rb"[\w+/-]", b"x", bytes(range(256)))
 _MAX_JUDGED_WORDS = 30
@@ -143,7 +162,7 @@ def _is_password(value: bytes) -> bool:
     return _is_random(value) or (has_digit and (has_sign or (value.isalnum() and not _is_made_of_words(value))))
 
 
-def _is_password_of_url(value: bytes) -> bool:
+def _is_placed_password(value: bytes) -> bool:
     """Nothing but a password stands there, so only a placeholder such as ``PASSWORD`` or ``$PASS`` is none."""
     if re.fullmatch(rb"[A-Za-z_.-]+", value):
         return len(value) >= 8 and not _is_made_of_words(value)
@@ -157,7 +176,7 @@ _RULES = [
         (_OWN_SECRETS, _TOKEN, bool),
         (_RANDOM_VALUES, _TOKEN, _is_random),
         (_PASSWORDS, _PASSWORD, _is_password),
-        ([_IN_URL], _PASSWORD, _is_password_of_url),
+        (_PLACED_PASSWORDS, _PASSWORD, _is_placed_password),
     )
     for pattern in patterns
 ]
@@ -295,7 +314,7 @@ def why_secret(name: str, path: Path, original: Path | None = None) -> str | Non
         return "holds the URLs of notifications"
     if format_of(name) == "csv":
         columns = _header(text)
-        if columns & {"password", "login_password"} and columns & _LOGIN_COLUMNS:
+        if columns & {"password", "login_password", *_TRANSLATIONS.split("|")} and columns & _LOGIN_COLUMNS:
             return "a table of passwords"
         if "secret access key" in columns:
             return "holds an access token"
