@@ -213,6 +213,8 @@ def _held_out_answers(
         print_warning("this run has data.hold_out = false, so it was trained on these questions too")
     elif data.too_small:
         print_warning("this run had too little data to hold any out, so it may have been trained on these questions")
+    elif data.source == "private" and data.hold_out is None and data.val_path is None:
+        print_warning("a node with little data trains on all of it, so these questions may have been trained")
     if len(questions) < count:
         print_warning(
             f"the validation data has only {several(len(questions), 'question')}; a run with --val-data can have more"

@@ -19,7 +19,7 @@ from atoll.protocol.sync.file_list import locate_text, parse_text_list
 from . import stdlib, text
 from .cache import ShardCache
 from .holdout import File, spare, split
-from .losses import TOO_SMALL
+from .losses import FEW_ROWS_TRAINED, TOO_SMALL
 from .pinned import read_pinned
 from .text import is_clutter
 
@@ -166,15 +166,16 @@ def _variants(files: list[File]) -> Iterator[list[File]]:
 
 def split_files(files: list[File], config: DataConfig, context: int, *, is_bytes: bool = True) -> Corpus:
     names: tuple[str, ...] = ()
-    trains_all = False
+    warnings: tuple[str, ...] = ()
     if config.source == "stdlib":  # It has so many files that whole ones are held out.
         train, validation, names = split(files, is_spread=not is_bytes)
     else:
-        train, validation, trains_all = spare(files, context + 1)
+        train, validation, spares_nothing = spare(files, context + 1, trains_all=bool(config.too_small))
+        if spares_nothing or config.too_small:
+            warnings = (TOO_SMALL if spares_nothing else FEW_ROWS_TRAINED,)
     if not len(train) or not len(validation):
         raise DataError(f"the {config.source} data has too little text: {sum(len(f.data) for f in files)} bytes")
-    warnings = (TOO_SMALL,) if trains_all else ()
-    return Corpus(train, validation, config.files or list_hash(files), names, warnings, trains_all)
+    return Corpus(train, validation, config.files or list_hash(files), names, warnings, trains_all=bool(warnings))
 
 
 def _mismatch(config: DataConfig, found: str, count: int) -> str:

@@ -58,10 +58,10 @@ def _sides(length: int, *, is_spread: bool) -> Split:
     return Split.evenly(length, length - cut)
 
 
-def spare(files: list[File], least: int) -> tuple[NDArray[np.uint8], NDArray[np.uint8], bool]:
-    """Return the training bytes, the validation bytes, and whether those are trained too.
+def spare(files: list[File], least: int, *, trains_all: bool) -> tuple[NDArray[np.uint8], NDArray[np.uint8], bool]:
+    """Return the training bytes, the validation bytes, and whether the files cannot spare ``least`` bytes.
 
-    They are if the files cannot spare ``least`` bytes.
+    In that case, and with ``trains_all``, the validation bytes are trained too.
     """
     files = sorted(files, key=lambda f: f.name)
     lengths = [len(file.data) for file in files]
@@ -75,7 +75,7 @@ def spare(files: list[File], least: int) -> tuple[NDArray[np.uint8], NDArray[np.
             is_held[offset + start : offset + stop] = True
         offset += len(file.data) + 1
     if is_held.sum() >= max(least, USABLE):
-        return joined[~is_held], joined[is_held], False
+        return joined if trains_all else joined[~is_held], joined[is_held], False
     scored = Split.evenly(len(joined), min(len(joined), TAIL)).held_out
     return joined, _gather(joined, scored), True
 

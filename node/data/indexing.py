@@ -62,6 +62,4 @@ def compute_index(config: DataConfig, tokenizer: Tokenizer | None = None, contex
     """Prepare and index the data here: a node's private data, or data whose index no peer serves."""
     from atoll.organiser.data.own_index import own_index
 
-    if config.source == "private" and config.hold_out is None:  # The manifest cannot say which nodes have little data.
-        config = config.model_copy(update={"hold_out": True})
     return own_index(config, tokenizer, context)

@@ -43,6 +43,7 @@ from .selecting.candidates import Candidate
 from .selecting.secret_files import masked
 from .selecting.selection import local_candidates, select
 from .sources import has_sources, survey_sources
+from .sparing import FEW_ROWS, rows_in
 from .survey import Survey, survey_local
 
 SMALL_TEXT = 32 << 20
@@ -298,10 +299,12 @@ def pin(config: DataConfig) -> DataConfig:
 
 
 def with_too_small(config: DataConfig, context: int) -> DataConfig:
-    """Return a ``text`` source with ``too_small`` if it can spare no validation data, and any other as it is."""
+    """Return a ``text`` source with ``too_small`` if all of it is to be trained, and any other as it is."""
     if config.source == "text":
         with contextlib.suppress(DataError):  # The check of the manifest says that no sequence fits.
-            if split_files(read_files(config), config, context).trains_all:
+            files = read_files(config)
+            rows = rows_in(len(files), sum(len(file.data.decode(errors="replace")) for file in files))
+            if rows <= FEW_ROWS or split_files(files, config, context).trains_all:
                 return config.model_copy(update={"too_small": True})
     return config
 

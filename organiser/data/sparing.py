@@ -19,12 +19,17 @@ from atoll.node.data.mixing.validation import PLACES
 from atoll.node.data.schedule import HELD_OUT_SHARE, Part, Schedule
 
 FEW_ROWS = 1000
-"""A source with tables is small up to so many rows. Each may be the only one that states its fact."""
+"""A source is small up to so many rows. Each may be the only one that states its fact."""
 CHARACTERS_PER_ROW = 1000
 """So much plain text counts as a row, if that gives more rows."""
 SAMPLED_TEXTS = 8
 SAMPLED_CHARACTERS = 2048
 """The tokens per character are estimated from so many characters of :data:`SAMPLED_TEXTS` texts."""
+
+
+def rows_in(documents: int, characters: int) -> float:
+    """Return the rows for which some documents count, given the characters of the plain text among them."""
+    return max(documents, characters / CHARACTERS_PER_ROW)
 
 
 class _Held(NamedTuple):
@@ -147,7 +152,7 @@ class Sparing:
         chunks = self._chunks_of(part)
         self._find_single_rows(part, chunks)
         plain_text = sum(chunk.length for chunk in chunks if not chunk.is_example)
-        self._rows[part] = max(len(chunks), plain_text / CHARACTERS_PER_ROW)
+        self._rows[part] = rows_in(len(chunks), plain_text)
         lengths: Counter[int] = Counter()
         as_rows = list(map(row_digest, chunks))
         digests = [digest or text_digest(chunk) for digest, chunk in zip(as_rows, chunks, strict=True)]
@@ -216,13 +221,13 @@ class Sparing:
         return any(held.stretches is None for held in found) or sum(held.characters for held in found) >= enough
 
     def _has_few_rows(self, source: int, schedule: Schedule) -> bool:
-        """Return whether a source has tables and is small, judging by its validation parts."""
+        """Return whether a source is small, judging by its validation parts."""
         shards, members = self._index.shards, self._index.members()
         formats = {format_of(member.file.name) for part in schedule.validation for member in members[part.shard]}
         read = sum(shards[part.shard].tokens / shards[part.shard].parts for part in schedule.validation)
         share = read / max(sum(shard.tokens for shard in shards if shard.source == source), 1)
         rows = sum(self._rows[part] for part in schedule.validation)
-        return bool(formats - {"text", "tokens"}) and rows <= FEW_ROWS * share
+        return formats != {"tokens"} and rows <= FEW_ROWS * share
 
     def _name_trained(self, part: Part, quota: int) -> None:
         """Name whole rows and texts of a source that can spare nothing. They give its loss, and are trained too."""

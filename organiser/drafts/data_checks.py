@@ -27,7 +27,7 @@ from atoll.node.models.data_config import MIX_MB, DataConfig, parse_weights
 from atoll.node.models.module_config import ModuleConfig, is_module
 from atoll.organiser.data.conversion.store import kind_of
 from atoll.organiser.data.estimation.estimate import estimate_of
-from atoll.organiser.data.pinning import repeat_warnings, survey_of
+from atoll.organiser.data.pinning import repeat_warnings, survey_of, with_too_small
 from atoll.organiser.data.selecting.candidates import listing
 from atoll.organiser.data.selecting.markup import markup_warnings
 from atoll.organiser.data.selecting.selection import local_candidates
@@ -370,7 +370,7 @@ def survey_for(
     folder, context = spec_of(reader).tokenizer_folder(), context or usual
     data = with_packing(data, config)
     if data.source not in ("files", "hub"):
-        return None, data, folder, context
+        return None, with_too_small(data, context), folder, context
     loaded = load_tokenizer(folder)
 
     def read(config: DataConfig) -> Survey:

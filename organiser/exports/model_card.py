@@ -116,6 +116,8 @@ def _system_prompt(record: Mapping[str, Any]) -> list[list[str]]:
 def _validation_data(data: Mapping[str, Any]) -> str:
     if data.get("hold_out") is False:
         return "rows that were trained too"
+    if data.get("source") == "private" and "hold_out" not in data:
+        return "a node's own data, which was trained too if that node had little"
     if not data.get("too_small"):
         return "held-out data"
     if "weights" in data:

@@ -23,8 +23,8 @@ SMALL = {"width": 16, "layers": 1, "heads": 2, "kv_heads": 2, "ffn": 24, "contex
 
 
 def without_epochs(warnings: str) -> str:
-    """The texts of these tests are so short that every run repeats them."""
-    return re.sub(r".*passes over its data.*\n", "", warnings)
+    """The texts of these tests are so short that every run repeats them, and trains all of them."""
+    return re.sub(r".*(passes over its data|this data is small).*\n", "", warnings)
 
 
 @pytest.fixture

@@ -29,6 +29,7 @@ def test_json_has_the_real_values_and_text_stays_quick(capsys):
     assert "run id auto" in show(capsys, "draft.toml").out
     drafted, signed = (json.loads(show(capsys, file, "--json").out) for file in ("draft.toml", "run.toml"))
     assert drafted["data"].pop("files") == pin(DataConfig(source="text", path="text.txt")).files  # It lists no names.
+    assert drafted["data"].pop("too_small")  # A new run trains all of a small text.
     del signed["data"]["files"]
     assert (drafted["state"], drafted["data"]) == (signed["state"], signed["data"])
     assert len(bytes.fromhex(drafted["run_id"])) == 32

@@ -14,7 +14,7 @@ from atoll.__main__ import run
 from atoll.node.data.cache import ShardCache
 from atoll.node.data.corpus import load
 from atoll.node.data.index import Index
-from atoll.node.data.indexing import open_index
+from atoll.node.data.indexing import compute_index, open_index
 from atoll.node.data.losses import FEW_ROWS_TRAINED, NO_SCORED_EXAMPLE, TOO_SMALL
 from atoll.node.data.pinned import recipe_of
 from atoll.node.data.samples import ArraySamples
@@ -22,7 +22,7 @@ from atoll.node.data.shards import ShardSamples, ShardTokenizer, schedule_for
 from atoll.node.data.tokens.tokenizer import ByteTokenizer
 from atoll.node.models.data_config import DataConfig
 from atoll.node.sizing.shape import ModelShape
-from atoll.organiser.data.pinning import sharded_table, survey_of
+from atoll.organiser.data.pinning import sharded_table, survey_of, with_too_small
 from atoll.organiser.drafts.draft import Draft
 from atoll.organiser.planning.given_settings import with_data
 from atoll.protocol.base.errors import DataError
@@ -254,6 +254,24 @@ def test_every_row_of_small_data_is_trained_by_default(tmp_path, has_examples, r
     untrained = [row for row in content.splitlines() if trained.isdisjoint(WORD.findall(row))]
     assert bool(untrained) != is_small
     assert (FEW_ROWS_TRAINED in survey_of(config_of(hold_out=None), BYTES, CONTEXT).warnings) == is_small
+
+
+@pytest.mark.parametrize("source", ["text", "files", "private"])
+@pytest.mark.parametrize(("words", "is_small"), [(1000, True), (8000, False)])
+def test_every_word_of_a_few_text_files_is_trained_by_default(tmp_path, source, words, is_small):
+    put(tmp_path / "data", texts("chapter", 16, words))
+    config = with_too_small(DataConfig(source=source, path="data"), CONTEXT)
+    trained, held = sides(config, tmp_path)
+    assert held
+    assert len(held & trained) >= 0.9 * len(held) if is_small else not held & trained
+    warnings = load(config, CONTEXT).warnings if source == "text" else compute_index(config, BYTES, CONTEXT).warnings
+    assert list(warnings) == ([FEW_ROWS_TRAINED] if is_small else [])
+
+
+def test_a_plan_says_that_a_small_text_in_memory_is_trained_whole(tmp_path):
+    put(tmp_path / "data", CHAPTERS)
+    planned = with_data(Draft.from_values({"data.path": ["data"]}), ModelShape.from_preset("demo"))
+    assert list(planned.warnings) == [FEW_ROWS_TRAINED]
 
 
 def test_an_index_with_disordered_excerpts_is_refused(tmp_path):
