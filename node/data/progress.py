@@ -29,6 +29,13 @@ def named_step(name: str) -> Iterator[None]:
         yield
 
 
+def half_of(on_progress: OnProgress, size: int, *, is_second: bool) -> OnProgress:
+    """Return what reports one of two steps as its half of ``size`` bytes, so that they count up once together."""
+    start = size // 2 if is_second else 0
+    length = size - size // 2 if is_second else size // 2
+    return lambda done, total: on_progress(start + length * done // max(total, 1), size)
+
+
 def progress_step() -> str:
     """Return the name of the step whose progress is being reported."""
     return _step.get()

@@ -21,6 +21,7 @@ from atoll.node.data.formats.report import Report
 from atoll.node.data.formats.streams import Source
 from atoll.node.data.index import Index, Member, Shard
 from atoll.node.data.losses import FEW_ROWS_TRAINED, NO_SCORED_EXAMPLE, TOO_SMALL
+from atoll.node.data.progress import half_of
 from atoll.node.data.schedule import HELD_OUT_SHARE, Part, Schedule
 from atoll.node.data.sequences import Tally
 from atoll.node.data.shards import ShardTokenizer
@@ -191,14 +192,13 @@ def count_source(
     """Count the shards of ``source``, which is ``survey`` itself or one of its parts."""
     index = survey.index
     is_hub = source.revision is not None
-    sizes: dict[int, int] = {}  # The bytes of each of the source's shards, by its number in the whole index.
-    for number, members in enumerate(source.index.members(), source.first_shard):
-        sizes[number] = sum(member.piece.size for member in members)
+    sizes = dict(enumerate(source.index.sizes(), source.first_shard))  # By the numbers in the whole index.
     if not is_read(source, tokenizer):
         if source.example_shards and config.tokens_per_byte is None:
             _estimate(survey, config, tokenizer, context, sizes)
         return
 
+    on_progress = on_progress if is_hub else half_of(on_progress, source.selection.size, is_second=True)
     chosen = list(sizes) if is_hub else [source.first_shard + number for number in source.example_shards]
     total_bytes = sum(sizes[number] for number in chosen)
     done_bytes = 0

@@ -22,7 +22,7 @@ from atoll.node.data.index import Index
 from atoll.node.data.mixture import Mixture
 from atoll.node.data.paths import Paths, as_list, join_paths
 from atoll.node.data.pinned import read_pinned
-from atoll.node.data.progress import named_step, progress_watcher, watching_progress
+from atoll.node.data.progress import progress_watcher, watching_progress
 from atoll.node.data.samples import bos_of
 from atoll.node.data.schedule import FEW_PARTS
 from atoll.node.data.shards import schedule_of
@@ -189,8 +189,7 @@ def complete_survey(survey: Survey, config: DataConfig, tokenizer: Tokenizer | N
     if not is_only_listed:
         hold_out_rows(survey, config, tokenizer, context)
     if tokenizer is not None and context is not None:
-        with named_step("counting the tokens"):
-            count_examples(survey, config, tokenizer, context, progress_watcher())
+        count_examples(survey, config, tokenizer, context, progress_watcher())
     if survey.overlap:
         survey.report.notes.extend(survey.overlap.warnings())
 

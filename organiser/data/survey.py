@@ -15,6 +15,7 @@ from atoll.node.data.formats.overlap import Overlap
 from atoll.node.data.formats.report import Report
 from atoll.node.data.formats.streams import Source
 from atoll.node.data.index import Index, IndexedFile, Member, Shard, group, members_of, numbered_name, shard_size
+from atoll.node.data.progress import half_of
 from atoll.node.data.sequences import Tally
 from atoll.node.data.shards import source_of
 from atoll.node.data.tokens.packing import Encoder, check_ids
@@ -164,6 +165,8 @@ def survey_local(
         DataError: There is no usable data, or it does not fit the tokenizer.
     """
     selection = select_local(config, adjust, on_progress)
+    if tokenizer is not None and any(is_examples(file.column) for file in selection.files):  # They are counted next.
+        on_progress = half_of(on_progress, selection.size, is_second=False)
     prepare(selection, config, tokenizer, on_progress, other_validation)
     survey = Survey(selection, Index(1, [], []), {}, report=Report(notes=selection.notes), overlap=overlap)
     chosen = list(selection.files)

@@ -242,7 +242,7 @@ def _table_rows(source: Source, config: DataConfig) -> Rows:
 
     @functools.cache
     def first_rows() -> list[Any]:
-        with contextlib.closing(_stored_rows(source._replace(takes_row=None), config)) as rows:
+        with contextlib.closing(_stored_rows(source.whole or source._replace(takes_row=None), config)) as rows:
             return list(itertools.islice(rows, SAMPLE_ROWS))
 
     def marked_rows() -> Rows:

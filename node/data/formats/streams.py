@@ -46,6 +46,8 @@ class Source(NamedTuple):
         is_last: Whether the bytes include the end of the data file.
         takes_row: For a sample of a table, it is called for each row, and says whether to read it.
         encoding: The encoding of an original, which is found when files are selected. Otherwise None.
+        content: The bytes, if they are in memory instead of ``path``.
+        whole: The table from which ``content`` has some rows. Its first rows decide what its columns hold.
     """
 
     name: str
@@ -56,6 +58,8 @@ class Source(NamedTuple):
     is_last: bool = True
     takes_row: Callable[[], bool] | None = None
     encoding: str | None = None
+    content: bytes | None = None
+    whole: Source | None = None
 
     @property
     def is_original(self) -> bool:
@@ -83,7 +87,9 @@ def open_bytes(source: Source) -> Iterator[IO[bytes]]:
     """
     try:
         with contextlib.ExitStack() as stack:
-            file: Any = stack.enter_context(source.path.open("rb"))
+            file: Any = stack.enter_context(
+                source.path.open("rb") if source.content is None else io.BytesIO(source.content)
+            )
             if source.size is not None and not (source.is_first and source.is_last):
                 file = io.BufferedReader(_Range(file, source.offset, source.size), HEAD)
             compression = compression_of(source.name)

@@ -10,7 +10,7 @@
 
 Other columns, broken rows, secrets and copies of validation rows are not in it. :mod:`.pieces` cuts and hashes it on
 its way to the cache, so a large file is read once, and not again until it changes. :mod:`.pinned` keeps the files of a
-signed run, and :mod:`.saving` copies them for their owner to read.
+signed run, and :mod:`.saving` copies them for their owner to read. :mod:`.workers` spreads examples over the cores.
 """
 
 import contextlib
@@ -40,6 +40,7 @@ from .originals import cache_entry, source_of_original
 from .pieces import write_pieces
 from .rows import OPTIONAL_KEYS, RowWriter, ValidationRows
 from .template_keys import TemplateKeys
+from .workers import Workers
 
 COMPRESSED_FROM = 1 << 24
 """In data of more bytes, what was compressed stays so. Smaller data is left readable."""
@@ -101,17 +102,18 @@ def prepare(
                 continue
             settings = _settings_of(file, config, total, digests, read_keys)
             on_written = functools.partial(_report_progress, on_progress, done, total, file)
-            file.prepared = _prepared(file, settings, config, copies, on_written)
+            file.prepared = _prepared(file, settings, config, copies, workers, on_written)
             if more := [key for key in file.prepared.unusual_keys if key in read_keys]:
                 settings = settings._replace(kept_keys=[*settings.kept_keys, *more])
-                file.prepared = _prepared(file, settings, config, copies, on_written)
+                file.prepared = _prepared(file, settings, config, copies, workers, on_written)
             results.append(file.prepared)
             done += file.size
             on_progress(done, total)
         return results
 
-    validation = [*prepare_split("validation", ()), *other_validation]
-    prepare_split("train", () if config.hold_out is False else validation)
+    with Workers(sum(file.size * (EXPANSION if _is_packed(file) else 1) for file in selection.files)) as workers:
+        validation = [*prepare_split("validation", ()), *other_validation]
+        prepare_split("train", () if config.hold_out is False else validation)
     selection.warnings += _changes({file.name: file.prepared for file in selection.files if file.prepared})
 
 
@@ -157,7 +159,12 @@ def _was_prepared(file: Candidate) -> bool:
 
 
 def _prepared(
-    file: Candidate, settings: _Settings, config: DataConfig, copies: ValidationRows, on_written: Callable[[int], None]
+    file: Candidate,
+    settings: _Settings,
+    config: DataConfig,
+    copies: ValidationRows,
+    workers: Workers,
+    on_written: Callable[[int], None],
 ) -> Prepared:
     """Return the prepared form of a file from the cache, after writing it if it is not there."""
     path = cache_entry(Path(str(file.path)), settings)
@@ -175,7 +182,7 @@ def _prepared(
         column = PREPARED if is_examples(settings.column) else "text"
     writer = RowWriter(config, copies, settings.kept_keys)
     source = source_of_original(file)
-    blocks = writer.blocks(source, settings.column)
+    blocks = workers.blocks(writer, source, settings.column)
     pieces = write_pieces(path, blocks, suffix, settings.piece_size, settings.is_compressed, on_written)
     prepared = Prepared(
         location=str(path),

@@ -23,7 +23,9 @@ AHEAD = 3
 _EMPTY_ROW = len('{"text":""}\n')
 
 
-def in_threads[Item, Result](function: Callable[[Item], Result], items: Iterable[Item]) -> Iterator[Result]:
+def in_threads[Item, Result](
+    function: Callable[[Item], Result], items: Iterable[Item], threads: int = AHEAD
+) -> Iterator[Result]:
     """Like :func:`map`, for a function that releases the interpreter lock. A single item starts no thread."""
     rest = iter(items)
     first = list(itertools.islice(rest, 2))
@@ -31,10 +33,10 @@ def in_threads[Item, Result](function: Callable[[Item], Result], items: Iterable
         yield from map(function, first)
         return
     pending: deque[Future[Result]] = deque()
-    with ThreadPoolExecutor(AHEAD) as pool:
+    with ThreadPoolExecutor(threads) as pool:
         for item in itertools.chain(first, rest):
             pending.append(pool.submit(function, item))
-            if len(pending) > AHEAD:
+            if len(pending) > threads:
                 yield pending.popleft().result()
         while pending:
             yield pending.popleft().result()

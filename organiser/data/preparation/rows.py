@@ -7,7 +7,6 @@ from JSON Lines and Parquet in bulk, and only what is unusual there goes through
 import contextlib
 import functools
 import itertools
-import tempfile
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -26,7 +25,7 @@ from atoll.node.data.formats.streams import Source, open_utf8, plain_name
 from atoll.node.models.data_config import DataConfig
 
 from ..selecting.candidates import Prepared
-from ..selecting.secret_files import LONGEST_SECRET, end_of_secrets, masked, may_have_secret
+from ..selecting.secret_files import LONGEST_SECRET, end_of_secrets, lines_with_secrets, masked, may_have_secret
 from .pieces import in_threads
 from .template_keys import IN_CALLS
 
@@ -56,14 +55,14 @@ class ValidationRows:
     """Recognises the rows of some prepared files, which are read when first needed. Each takes 8 bytes of memory."""
 
     def __init__(self, files: Sequence[Prepared]) -> None:
-        self._files = files
+        self.files = files
 
     def __bool__(self) -> bool:
-        return bool(self._files)
+        return bool(self.files)
 
     @functools.cached_property
     def _hashes(self) -> NDArray[np.int64]:
-        rows = itertools.chain.from_iterable(map(_rows_of, self._files))
+        rows = itertools.chain.from_iterable(map(_rows_of, self.files))
         return np.unique(np.fromiter(map(hash, rows), np.int64))
 
     def has(self, rows: Sequence[str | bytes]) -> list[bool]:
@@ -104,7 +103,7 @@ def _documents(chunks: Iterable[Chunk]) -> Iterator[str]:
             texts = []
 
 
-def _batches(items: Iterable[Any], size_of: Any = len) -> Iterator[list[Any]]:
+def batches_of(items: Iterable[Any], size_of: Any = len) -> Iterator[list[Any]]:
     batch = []
     size = 0
     for item in items:
@@ -116,6 +115,12 @@ def _batches(items: Iterable[Any], size_of: Any = len) -> Iterator[list[Any]]:
             size = 0
     if batch:
         yield batch
+
+
+def portion_of(table: Source, content: bytes) -> Source:
+    """Return how to read some rows of an original, which are JSON Lines in UTF-8 or else a stream of Arrow."""
+    name = "rows.jsonl" if format_of(table.name) == "json" else "rows.arrow"
+    return Source(name, table.path, is_first=False, is_last=False, encoding="utf-8", content=content, whole=table)
 
 
 class RowWriter:
@@ -133,10 +138,10 @@ class RowWriter:
         unusual_keys: Those that were found, kept or not.
     """
 
-    def __init__(self, config: DataConfig, copies: ValidationRows, kept_keys: Collection[str]) -> None:
-        self._config = config
-        self._copies = copies
-        self._kept_keys = kept_keys
+    def __init__(self, config: DataConfig, copies: ValidationRows, kept_keys: Sequence[str]) -> None:
+        self.config = config
+        self.copies = copies
+        self.kept_keys = kept_keys
         self.reader = Reader(config)
         self.documents = 0
         self.secrets = 0
@@ -157,7 +162,7 @@ class RowWriter:
             yield from self._text_rows(source, column)
 
     def _without_copies(self, rows: list[Any], keys: Sequence[str | bytes]) -> list[Any]:
-        kept = [row for row, is_copy in zip(rows, self._copies.has(keys), strict=True) if not is_copy]
+        kept = [row for row, is_copy in zip(rows, self.copies.has(keys), strict=True) if not is_copy]
         if len(kept) < len(rows):
             self.reader.report.drop(COPY, len(rows) - len(kept))
         return kept
@@ -165,9 +170,9 @@ class RowWriter:
     def _text(self, source: Source) -> Iterator[bytes]:
         is_prose = Path(plain_name(source.name)).suffix in _PROSE
         for text in self._masked_text(chunk.text for chunk in self.reader.read(source, "")):
-            if self._copies:
+            if self.copies:
                 text = "".join(self._without_copies([text], [text]))
-            if self._copies and is_prose:
+            if self.copies and is_prose:
                 lines = text.split("\n")
                 keys = [line if len(line) >= LONG_LINE else "\n" for line in lines]  # No row is only white space.
                 text = "\n".join(self._without_copies(lines, keys))
@@ -180,7 +185,7 @@ class RowWriter:
     def _masked_text(self, texts: Iterable[str]) -> Iterator[str]:
         """Yield a long text in blocks of whole lines. The end of each waits for the next, as a key may begin there."""
         rest = ""
-        for batch in _batches(texts):
+        for batch in batches_of(texts):
             text = rest + "".join(batch)
             end = len(text)
             if end - len(rest) >= BLOCK:
@@ -202,19 +207,20 @@ class RowWriter:
             self.secrets += count
         elif isinstance(value, dict):
             return {self._masked(key): self._masked(item, key) for key, item in value.items()}
-        elif isinstance(value, list | tuple):
+        elif isinstance(value, list):
             return list(map(self._masked, value))
         return value
 
     def _examples(self, source: Source, column: str) -> Iterator[bytes]:
-        encoder = msgspec.json.Encoder()
+        encode = msgspec.json.Encoder().encode
         found = (self._up_to_last_answer(chunk.example) for chunk in self.reader.read(source, column) if chunk.example)
-        for examples in _batches(map(self._with_read_keys, filter(None, found)), lambda example: example.size):
-            if may_have_secret(encoder.encode(examples)):
-                examples = msgspec.convert(self._masked(msgspec.to_builtins(examples)), list[Example])
-            if self._copies:
-                examples = self._without_copies(examples, list(map(_key_of, examples)))
-            lines = [encoder.encode(_ExampleRow(example)) + b"\n" for example in examples]
+        rows = (encode(_ExampleRow(self._with_read_keys(example))) + b"\n" for example in found if example)
+        for lines in batches_of(rows):
+            for number in lines_with_secrets(b"".join(lines)):
+                lines[number] = encode(self._masked(msgspec.json.decode(lines[number]))) + b"\n"
+            if self.copies:
+                keys = [_key_of(msgspec.json.decode(line, type=_ExampleRow).example) for line in lines]
+                lines = self._without_copies(lines, keys)
             readable = [line for line in lines if len(line) < MAX_ROW]
             self.reader.broken += len(lines) - len(readable)
             self.documents += len(readable)
@@ -222,7 +228,7 @@ class RowWriter:
 
     def _up_to_last_answer(self, example: Example) -> Example | None:
         """Return an example without the turns that no trained token follows, or None if that leaves nothing."""
-        if not example.messages or self._config.loss_on == "all":
+        if not example.messages or self.config.loss_on == "all":
             return example
         turns = list(example.messages)
         while len(turns) > example.context and (turns[-1]["role"] != "assistant" or "weight" in turns[-1]):
@@ -236,15 +242,17 @@ class RowWriter:
 
     def _with_read_keys(self, example: Example) -> Example:
         """Return an example without the keys that no chat template of the run reads, such as a message's author."""
+        if not example.variables and all(len(turn) == 2 for turn in example.messages):  # Only a role and its content.
+            return example
         in_turns = {key for turn in example.messages for key in turn.keys() - _usual_keys(turn)}
         # atoll itself gives a template the special tokens, which these override.
         in_variables = {key for key in example.variables if not key.endswith(("_token", "_tokens"))}
         calls = [call for turn in example.messages for call in turn.get("tool_calls", ())]
         in_calls = {IN_CALLS + key for call in calls for key in _unusual_keys_of(call)}
         self.unusual_keys |= (in_turns | in_variables | in_calls) - OPTIONAL_KEYS.keys()
-        in_calls.difference_update(self._kept_keys)
-        in_turns.difference_update(self._kept_keys)
-        in_variables.difference_update(self._kept_keys)
+        in_calls.difference_update(self.kept_keys)
+        in_turns.difference_update(self.kept_keys)
+        in_variables.difference_update(self.kept_keys)
         if not in_turns and not in_variables and not in_calls:
             return example
         for name in sorted(in_turns | in_calls):
@@ -259,13 +267,17 @@ class RowWriter:
         return msgspec.structs.replace(example, messages=turns, variables=_without(example.variables, in_variables))
 
     def _text_rows(self, source: Source, column: str) -> Iterator[bytes]:
-        def searched(texts: list[str]) -> tuple[list[str], bytes, bool]:
+        def searched(texts: list[str]) -> tuple[list[str], bytes, Collection[int]]:
             content = _as_rows(texts)
-            return texts, content, may_have_secret(content)
+            suspects = lines_with_secrets(content)
+            is_divided = len(content) >= MAX_ROW  # A text may then have several lines.
+            return texts, content, range(len(texts)) if suspects and is_divided else suspects
 
-        for texts, content, is_suspect in in_threads(searched, self._texts(source, column)):
-            kept = list(map(self._masked, texts)) if is_suspect else texts
-            if self._copies:
+        for texts, content, suspects in in_threads(searched, self._texts(source, column)):
+            kept = list(texts)
+            for number in suspects:
+                kept[number] = self._masked(texts[number])
+            if self.copies:
                 kept = self._without_copies(kept, kept)
             self.documents += len(kept)
             yield content if kept == texts else _as_rows(kept)
@@ -276,14 +288,14 @@ class RowWriter:
         is_large = source.path.stat().st_size > BLOCK
         is_one_column = bool(column) and "," not in column
         if is_large and is_one_column and kind in ("parquet", "arrow"):
-            return _batches(itertools.chain.from_iterable(self._arrow_texts(source, column)))
+            return batches_of(itertools.chain.from_iterable(self._arrow_texts(source, column)))
         if is_large and is_one_column and kind == "json" and is_json_lines(source):
             return self._json_texts(source, column)
-        return _batches(_documents(self.reader.read(source, column)))
+        return batches_of(_documents(self.reader.read(source, column)))
 
     def _list_unused(self, source: Source, column: str) -> None:
         """Report the other columns that the first rows have."""
-        reader = Reader(self._config)
+        reader = Reader(self.config)
         with contextlib.closing(reader.read(source, column)) as chunks:  # type: ignore[type-var]
             for _ in itertools.islice(chunks, 1000):
                 pass
@@ -317,14 +329,7 @@ class RowWriter:
                 try:
                     yield self._usable([row.text for row in decoder.decode_lines(block)], column)
                 except ValueError, RecursionError:
-                    yield self._read_slowly(block, column)
-
-    def _read_slowly(self, lines: bytes, column: str) -> list[str]:
-        with tempfile.NamedTemporaryFile(prefix="atoll-data-") as file:
-            file.write(lines)
-            file.flush()
-            source = Source("rows.jsonl", Path(file.name), is_first=False, is_last=False, encoding="utf-8")
-            return list(_documents(self.reader.read(source, column)))
+                    yield list(_documents(self.reader.read(portion_of(source, block), column)))
 
 
 def _usual_keys(turn: dict[str, Any]) -> frozenset[str]:

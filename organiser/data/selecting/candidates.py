@@ -124,6 +124,11 @@ class Selection:
     held_out: set[str] = field(default_factory=set)
     """The names of the training files that are held out whole."""
 
+    @property
+    def size(self) -> int:
+        """The bytes of the files to use."""
+        return sum(file.size for file in self.files)
+
     def use_of(self, file: Candidate) -> Split | None:
         """Return what a file is really used for, which is validation if all of it is held out."""
         return "validation" if file.name in self.held_out else file.split

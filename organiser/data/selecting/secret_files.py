@@ -5,6 +5,7 @@ in URLs and commands, and any random value with a name such as ``token``. Only K
 is offline. Never validate a finding, because that sends the key to its service.
 """
 
+import bisect
 import functools
 import itertools
 import re
@@ -66,11 +67,11 @@ _TRANSLATIONS = (
     "passwort|kennwort|mot de passe|contraseña|senha|wachtwoord|lösenord|passord|adgangskode|salasana|hasło|heslo|"
     "jelszó|parola|şifre|пароль|密码|密碼|パスワード|비밀번호"
 )
-_IN_OTHER_LANGUAGES = f"{_TRANSLATIONS}|{_TRANSLATIONS.title()}".encode().lower().decode()
+_IN_OTHER_LANGUAGES = set(f"{_TRANSLATIONS}|{_TRANSLATIONS.title()}".encode().lower().split(b"|"))
 """The words for a password as the rules see them, with only the letters of ASCII in lower case."""
+_AFTER_A_NAME = _ASSIGNED + _PASSWORD_VALUE
 _PASSWORDS = (
-    *(f"{name}{_ASSIGNED}{_PASSWORD_VALUE}" for name in ("pass(?:word|wd|phrase|(?<=_pass))", "pwd", "secret")),
-    f"(?:{_IN_OTHER_LANGUAGES}){_ASSIGNED}{_PASSWORD_VALUE}",
+    *(name + _AFTER_A_NAME for name in ("pass(?:word|wd|phrase|(?<=_pass))", "pwd", "secret")),
     f"""--password ["']?{_PASSWORD_VALUE}""",
 )
 _ARGUMENTS = r"(?: ++[^\s|;&]++){0,12}? ++"
@@ -85,8 +86,8 @@ _PLACED_PASSWORDS = (
 _PUBLIC = re.compile(rb"(pub|public|publishable|gpg|gnupg|pgp)[ _-]?key$")
 _PLACEHOLDER = re.compile(rb"(?i)^[$%<\[{/~]|[{}]|/[a-z#]+\d?/|\.\.\.|(.)\1{5}|example|123456|abcdef")
 _SIGN = (
-    r"[\w+/.~:-]{16}|://[^\s/]*@|ntfys?://"
-    f"|(?i:private.(key|lines)|pass(w|ph)|_pass|pwd|secret|mysql|mariadb|sshpass|curl |{_IN_OTHER_LANGUAGES})"
+    r"[\w+/.~:-]{16}|://[^\s/]*@|ntfys?://|(?i:private.(key|lines)|pass(w|ph)|_pass|pwd|secret"
+    f"|mysql|mariadb|sshpass|curl |{_TRANSLATIONS}|{_TRANSLATIONS.title()})"
 )
 """Matches a part of every secret. It needs no backtracking, so RE2 can search for it."""
 _SEARCHED_BY_ARROW = 1 << 18
@@ -205,7 +206,7 @@ def _scanned(data: bytes) -> Iterator[_Secret]:
             yield _Secret(finding.location["start_offset"], finding.location["end_offset"], _TOKEN)
 
 
-def _suspect_lines(data: bytes) -> bytes:
+def _suspect_lines(data: bytes) -> list[slice]:
     """Return the lines that have :data:`_SIGN`, each with the line before it. Other threads run meanwhile."""
     import numpy as np
     import pyarrow
@@ -218,7 +219,8 @@ def _suspect_lines(data: bytes) -> bytes:
     lines = pyarrow.Array.from_buffers(pyarrow.large_binary(), len(offsets) - 1, buffers)
     found = pyarrow.compute.indices_nonzero(pyarrow.compute.match_substring_regex(lines, _SIGN)).to_pylist()
     numbers = sorted({*found, *(number - 1 for number in found if number)})
-    return b"".join(data[offsets[number] : offsets[number + 1]] for number in numbers)
+    bounds = offsets.tolist()
+    return [slice(bounds[number], bounds[number + 1]) for number in numbers]
 
 
 def _found(data: bytes) -> Iterator[_Secret]:
@@ -228,7 +230,9 @@ def _found(data: bytes) -> Iterator[_Secret]:
     for sign, plain in _TYPOGRAPHY.items():
         data = data.replace(sign.encode(), plain)
     lower = data.lower()
-    for pattern, kind, is_secret in _RULES:
+    # One pattern for all these words would take as long as the other rules together.
+    named = (re.compile(word + _AFTER_A_NAME.encode()) for word in _IN_OTHER_LANGUAGES if word in lower)
+    for pattern, kind, is_secret in [*_RULES, *((pattern, _PASSWORD, _is_password) for pattern in named)]:
         for match in pattern.finditer(lower):
             start, end = match.span(match.lastindex or 0)
             is_public = _PUBLIC.search(lower, max(match.start() - 12, 0), match.start() + len("key"))
@@ -257,10 +261,20 @@ def secret_in(text: str) -> str | None:
     return next((secret.kind for secret in _found(_encoded(text))), None)
 
 
+def lines_with_secrets(data: bytes) -> set[int]:
+    """Return the numbers of the lines in which a secret begins. In JSON Lines, it may be in any string of a row."""
+    parts = [slice(0, len(data))] if len(data) < _SEARCHED_BY_ARROW else _suspect_lines(data)
+    ends = list(itertools.accumulate(part.stop - part.start for part in parts))
+    numbers = set()
+    for secret in _found(b"".join(data[part] for part in parts)):
+        at = bisect.bisect(ends, secret.start)
+        numbers.add(data.count(b"\n", 0, parts[at].stop - (ends[at] - secret.start)))
+    return numbers
+
+
 def may_have_secret(content: str | bytes) -> bool:
     """Return whether a text, or any string in some JSON, holds a secret."""
-    data = _encoded(content) if isinstance(content, str) else content
-    return any(_found(data if len(data) < _SEARCHED_BY_ARROW else _suspect_lines(data)))
+    return bool(lines_with_secrets(_encoded(content) if isinstance(content, str) else content))
 
 
 def masked(text: str, name: str = "") -> tuple[str, int]:

@@ -293,7 +293,7 @@ def test_what_follows_from_a_change_after_signing(hand: Path, corpus: Path, caps
     (corpus / "more.txt").write_text("one more text " * 9)
     capsys.readouterr()
     assert run(sign) == 3, "nobody could join with the old hash"
-    assert 'write files = "auto", count = "auto" in [data], and sign again' in capsys.readouterr().err
+    assert 'write files = "auto", count = "auto", too_small = "auto" in [data], and sign' in capsys.readouterr().err
     corpus.rename(corpus.with_name("elsewhere"))
     assert run(sign) == 0, "the data need not be on this machine"
     assert "atoll: warning: data here" in capsys.readouterr().err

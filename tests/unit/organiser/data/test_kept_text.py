@@ -158,9 +158,11 @@ def test_many_examples_are_read_once_and_estimated_from_like_shards(data, monkey
     count = counting.ShardCounter.count
     monkeypatch.setattr(counting, "COUNTED_LOCAL_BYTES", 0)
     monkeypatch.setattr(counting.ShardCounter, "count", lambda self, part: counted.append(part) or count(self, part))
-    with watching_progress(lambda done, total: steps.append(progress_step()) if done == total else None):
+    with watching_progress(lambda done, total: steps.append((progress_step(), total, done))):
         estimated = survey_of(config, ByteTokenizer(), 256)
-    assert steps == ["reading the data", "counting the tokens"]
+    assert steps == sorted(steps)
+    assert steps[0][:2] == ("reading the data", len(rows))
+    assert steps[-1] == ("reading the data", len(rows), len(rows)) != steps[-2]
     assert 2 <= len(counted) <= len(exact.index.shards) / 2
     for guess, right in zip(estimated.index.shards, exact.index.shards, strict=True):
         assert right.sequences[0] <= guess.sequences[0] <= 1.1 * right.sequences[0] + 1

@@ -35,6 +35,7 @@ def files(tmp_path_factory):
         (folder / f"{name}.jsonl").write_text("\n".join(prompted))
     (folder / "partly.jsonl").write_text("\n".join([*prompted, rows[0]]))
     (folder / "handbook.txt").write_text("".join(f"the sailor watches reef {number}.\n" for number in range(900)))
+    (folder / "book.txt").write_text("".join(f"the sailor watches reef {number}.\n" for number in range(40_000)))
     (folder / "notes").mkdir()
     for number in range(12):
         (folder / f"notes/{number}.txt").write_text(f"High water at the reef {number} comes at six.\n")
@@ -137,7 +138,7 @@ def test_a_system_prompt_adds_no_instruction_to_the_modelfile(said, tmp_path, ca
 
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["text", "files"])
-@pytest.mark.parametrize(("data", "used"), [("notes", "data that was trained too"), ("handbook.txt", "held-out data")])
+@pytest.mark.parametrize(("data", "used"), [("notes", "data that was trained too"), ("book.txt", "held-out data")])
 def test_the_card_calls_the_loss_held_out_only_if_it_is(said, tmp_path, source, data, used):
     manifest, _ = signed(said, f"--data {data} --set data.source={source}")
     export_model(checkpoint_of(manifest), tmp_path / "out")

@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 
 import pytest
 
+from atoll.node.data.losses import FEW_ROWS_TRAINED
 from atoll.organiser.drafts.new_draft import make_draft
 from atoll.organiser.planning.dates import DAY, Deadline, format_date
 from atoll.organiser.planning.learning import loss_at_date
@@ -46,7 +47,7 @@ def test_small_data_ends_the_run_after_four_epochs_and_gets_a_small_model(tmp_pa
     assert planned.found.job.tokens == 4 * planned.epoch.tokens
     assert planned.needs_more_data
     assert any(line.startswith("more data would help") for line in planned.lines())
-    assert planned.warnings == []
+    assert planned.warnings == [FEW_ROWS_TRAINED]
     assert recommend(PlanRequest.read(options)).preset == "demo"
 
 
