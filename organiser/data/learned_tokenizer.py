@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+lazy from tokenizers import Regex, Tokenizer, decoders, models, normalizers, pre_tokenizers, trainers
 
 MIN_NEIGHBOURS = 10
 """A token stands in words that together have at least so many different neighbours, before and after them."""
@@ -32,8 +33,6 @@ _ALWAYS_KNOWN = frozenset((_SPACE, *map(chr, range(ord("!"), ord("~") + 1))))
 
 def learn_tokenizer(texts: Sequence[str], size: int, folder: Path) -> None:
     """Write a tokenizer of at most ``size`` tokens into ``folder``. The same texts give the same files."""
-    from tokenizers import Regex, Tokenizer, decoders, models, normalizers, pre_tokenizers
-
     pieces = _learn_pieces(_word_counts(texts), size - len(_FIXED))
     vocabulary = {token: number for number, token in enumerate((*_FIXED, *pieces))}
     backend = Tokenizer(models.BPE(vocabulary, _merges(pieces), unk_token=UNKNOWN, byte_fallback=True))
@@ -52,9 +51,7 @@ def learn_tokenizer(texts: Sequence[str], size: int, folder: Path) -> None:
 
 def bytes_per_token(folder: Path, texts: Sequence[str]) -> float:
     """Return the mean bytes of ``texts`` in a token of the ``tokenizer.json`` in ``folder``, or 0 without text."""
-    from tokenizers import Tokenizer  # transformers would take seconds to import.
-
-    backend = Tokenizer.from_file(str(folder / "tokenizer.json"))
+    backend = Tokenizer.from_file(str(folder / "tokenizer.json"))  # transformers would take seconds to import.
     encodings = backend.encode_batch_fast(list(texts), add_special_tokens=False)
     return sum(len(text.encode()) for text in texts) / max(sum(map(len, encodings)), 1)
 
@@ -86,8 +83,6 @@ def _word_counts(texts: Sequence[str]) -> dict[str, int]:
 
 def _learn_pieces(counts: dict[str, int], size: int) -> list[str]:
     """Return at most ``size`` tokens: the characters, and then their merges from the most frequent one on."""
-    from tokenizers import Tokenizer, models, pre_tokenizers, trainers
-
     alphabet = _alphabet(counts, size // 2)
     known = re.compile(f"[{re.escape(''.join(alphabet))}]+")
     backend = Tokenizer(models.BPE())

@@ -15,7 +15,7 @@ _DAYS = ("Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Su
 _OF_THE_READER = {"mm-dd-yy": "yyyy-mm-dd", "m/d/yy h:mm": "yyyy-mm-dd hh:mm"}
 """openpyxl's names for the two formats that follow the settings of whoever opens the workbook."""
 _LITERAL = r'"[^"]*"|\\.|[_*].|\[[^\]]*\]'
-_SECTION = re.compile(rf"(?:{_LITERAL}|[^;])*")
+_SECTION = re.compile(rf"((?:{_LITERAL}|[^;])*);")
 _DATE_TOKEN = re.compile(rf"(?i){_LITERAL}|am/pm|y+|m+|d+|h+|s+|\.0+|.")
 _NUMBER_TOKEN = re.compile(rf"(?i){_LITERAL}|general|e[+-]0+|.")
 _CONDITION = re.compile(r"\[(<=|>=|<>|<|>|=) *(-?\d+(?:\.\d+)?)\]")
@@ -58,12 +58,7 @@ def _unescaped(text: str) -> str:
 
 def _sections(number_format: str) -> list[str]:
     """Return the formats for positive numbers, negative numbers and zero, as far as they are given."""
-    sections = []
-    at = 0
-    while at <= len(number_format) and (match := _SECTION.match(number_format, at)):
-        sections.append(match[0])
-        at = match.end() + 1
-    return sections
+    return _SECTION.findall(f"{number_format};")
 
 
 def _literal(token: str) -> str:

@@ -8,6 +8,8 @@ from email.errors import HeaderParseError
 from email.header import decode_header
 from email.message import Message
 
+lazy import webencodings
+
 from atoll.node.data.formats.streams import HEAD, stated_encoding
 from atoll.protocol.base.printable import printable
 
@@ -99,8 +101,6 @@ class Decoder:
 
     def _stated_in(self, content: bytes) -> str | None:
         """Return the encoding that the head of a web page names."""
-        import webencodings
-
         for tag in _DECLARING_TAG.findall(_NO_DECLARATION.sub(b"", content[:HEAD])):
             label = found[1].decode() if (found := _LABEL.search(tag)) and _DECLARES.match(tag) else ""
             if webencodings.lookup(label) or _codec(label):
@@ -116,8 +116,6 @@ def _is_garbled(text: str) -> bool:
 
 def _browsers_codec(stated: str | None) -> str | None:
     """Return Python's name for what a label means in the Encoding Standard, or else in Python."""
-    import webencodings
-
     encoding = webencodings.lookup(stated or "")
     is_known = encoding is not None and encoding.name != "replacement"  # Mail programs still read ISO-2022-KR.
     if is_known and encoding.name.startswith("utf-16"):  # Text that really is UTF-16 shows it by its first bytes.

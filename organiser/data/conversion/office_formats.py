@@ -94,7 +94,7 @@ def _rewrite_slide(slide: Element, lost: Counter[str]) -> None:
         lost["hidden"] += 1
         for shapes in slide.findall(".//{*}spTree"):
             empty(shapes)
-    for properties in slide.findall(".//{*}cNvPr[@hidden='1']"):
+    for properties in slide.findall(".//{*}cNvPr[@hidden='1']") + slide.findall(".//{*}cNvPr[@hidden='true']"):
         lost["hidden"] += 1
         empty(properties.getparent().getparent())
     for run in slide.iterfind(".//{*}r"):
@@ -155,12 +155,8 @@ def _rewrite_open_document(root: Element, styles: _Styles, lost: Counter[str], i
     def rewrite(element: Element, outer: _Properties) -> None:
         tag = tag_of(element)
         own = styles.of(element)
-        is_hidden = "none" in (own.get("display"), attribute(element, "display")) and tag in (
-            "p",
-            "h",
-            "span",
-            "section",
-        )
+        is_text = tag in ("p", "h", "span", "section")
+        is_hidden = is_text and "none" in (own.get("display"), attribute(element, "display"))
         if is_hidden or own.get("visibility") == "hidden":
             lost["hidden"] += 1
             empty(element)

@@ -75,9 +75,7 @@ def _pair(element: Element, first: str, second: str) -> _Point:
 
 
 def hide_beside_slide(slide: Element, size: Size | None, lost: Counter[str]) -> None:
-    """Empty the shapes of a PowerPoint slide that lie wholly outside it, or that are marked as hidden."""
-    for properties in slide.findall(".//{*}cNvPr[@hidden='true']"):
-        properties.set("hidden", "1")
+    """Empty the shapes of a PowerPoint slide that lie wholly outside it."""
     for shape in list(slide.iter("{*}sp", "{*}graphicFrame")) if size else ():
         box = box_on_slide(shape)
         if box and size and _is_beside(box, size):
@@ -149,10 +147,8 @@ def hide_in_open_document(
             if tag_of(element) in ("variable-set", "user-field-decl"):
                 variables[(attribute(element, "name") or "").lower()] = _stored_value(element)
             if is_hidden(element):
-                paragraphs = (
-                    element.iterancestors("{*}p", "{*}h") if tag_of(element) == "hidden-paragraph" else iter(())
-                )
-                target = next(paragraphs, element)
+                hides_paragraph = tag_of(element) == "hidden-paragraph"
+                target = next(element.iterancestors("{*}p", "{*}h"), element) if hides_paragraph else element
                 lost["hidden"] += bool("".join(target.itertext()).strip())
                 empty(target)
             elif tag_of(element) == "hidden-text" and not element.text:

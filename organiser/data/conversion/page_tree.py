@@ -4,6 +4,9 @@ import re
 from collections import Counter, defaultdict
 from typing import Any
 
+lazy from lxml import etree
+lazy from selectolax.lexbor import LexborHTMLParser
+
 from .office_xml import Element
 from .output import Unreadable
 
@@ -17,8 +20,6 @@ _NAME = re.compile(r"[a-zA-Z_][a-zA-Z0-9_:.-]*")
 
 def parse_page(html: str) -> Element:
     """Return the root of a page. Nothing that it refers to is loaded. Raises :class:`Unreadable`."""
-    from selectolax.lexbor import LexborHTMLParser
-
     if html.count("<") > MAX_TAGS:
         raise Unreadable(f"it has more than {MAX_TAGS:,} tags; divide it into smaller files")
     # A browser's algorithm takes quadratic time on a deep page. libxml2 finds such a page quickly.
@@ -32,8 +33,6 @@ def too_deep() -> Unreadable:
 
 
 def _check_depth(html: str) -> None:
-    from lxml import etree
-
     # A browser shows what follows these end tags, and libxml2 drops it.
     html = re.sub(r"(?i)</(body|html)\s*>", "", html.replace("\0", ""))
     parser = etree.HTMLParser(encoding="utf-8", no_network=True, remove_comments=True, remove_pis=True, huge_tree=True)
@@ -64,8 +63,6 @@ def _check_open_formatting(html: str) -> None:
 
 def _copy(page: Any) -> Element:
     """Return a tree of selectolax as one of lxml, without comments."""
-    from lxml import etree
-
     root = etree.HTMLParser().makeelement("html")  # Unlike XML, it allows names such as o:p.
 
     def fill(element: Element, node: Any, depth: int) -> None:

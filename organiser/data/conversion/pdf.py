@@ -9,6 +9,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+lazy import pypdfium2
+lazy from pypdfium2 import raw
+
 from atoll.protocol.base.units import several
 
 from .notation import UNKNOWN, unknown_signs
@@ -34,8 +37,6 @@ _pdfium_lock = threading.Lock()  # PDFium is not thread-safe, even for different
 
 def convert_pdf(path: Path) -> Output:
     """Return the text of a PDF with one paragraph on each line. Raises :class:`Unreadable`."""
-    import pypdfium2
-
     _check_streams(path)
     with _pdfium_lock:
         try:
@@ -46,7 +47,7 @@ def convert_pdf(path: Path) -> Output:
             raise
         with contextlib.closing(document):
             pages, scanned, hidden = _read_pages(document)
-            is_form = document.get_formtype() != pypdfium2.raw.FORMTYPE_NONE and _has_fields(document)
+            is_form = document.get_formtype() != raw.FORMTYPE_NONE and _has_fields(document)
     if 2 * scanned > len(pages) or not any(pages):
         raise Unreadable("its pages are scanned or have no text; recognise the text with an OCR program first")
     pages, losses = _with_whole_tables(pages)
@@ -111,8 +112,6 @@ def _inflated(blocks: Iterator[bytes]) -> Iterator[bytes]:
 
 def _read_pages(document: Any) -> tuple[list[list[Line]], int, int]:
     """Return the lines of each page, the number of scanned pages, and that of the hidden characters."""
-    from pypdfium2.raw import FPDF_PAGEOBJ_IMAGE
-
     pages = []
     scanned = 0
     hidden = 0
@@ -125,15 +124,13 @@ def _read_pages(document: Any) -> tuple[list[list[Line]], int, int]:
             hidden += len(unseen)
             lines = read_lines(page, characters, unseen)
             if sum(len(line.text) for line in lines) < MIN_PAGE_TEXT:
-                scanned += any(True for _ in page.get_objects([FPDF_PAGEOBJ_IMAGE]))
+                scanned += any(True for _ in page.get_objects([raw.FPDF_PAGEOBJ_IMAGE]))
             pages.append(lines)
     return pages, scanned, hidden
 
 
 def _has_fields(document: Any) -> bool:
     """Return whether a page has a field. Many files declare a form that has none."""
-    from pypdfium2 import raw
-
     for number in range(len(document)):
         with contextlib.closing(document[number]) as page:
             for at in range(raw.FPDFPage_GetAnnotCount(page.raw)):

@@ -9,6 +9,9 @@ import math
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
+import numpy as np
+lazy from pypdfium2 import raw
+
 from .output import MIN_CHANGE, check_size
 
 _PIXELS_PER_POINT = 2
@@ -33,9 +36,6 @@ class _Character(NamedTuple):
 
 def unseen_characters(page: Any, characters: Any) -> set[int]:
     """Return the positions of the characters that a viewer does not show. The OCR layer of a scan counts as shown."""
-    import numpy as np
-    from pypdfium2 import raw
-
     page.set_rotation(0)  # The boxes of the characters are those of the unturned page.
     scale = min(_PIXELS_PER_POINT, math.sqrt(_MAX_PIXELS / (math.prod(page.get_size()) or 1)))
     found = _characters(page, characters, scale)
@@ -73,8 +73,6 @@ def _address(handle: Any) -> int:
 
 
 def _characters(page: Any, characters: Any, scale: float) -> list[_Character]:
-    from pypdfium2 import raw
-
     page_left, _, _, page_top = page.get_bbox()
     across, down = (math.ceil(size * scale) / size for size in page.get_size())  # A bitmap has whole pixels.
     found = []
@@ -106,8 +104,6 @@ def _span(start: int, end: int, inset: int) -> slice:
 
 def _layers(found: list[_Character], shape: tuple[int, int]) -> list[list[_Character]]:
     """Divide the characters so that none lie on each other. A label on a box must not pass for the text under it."""
-    import numpy as np
-
     taken = np.zeros((_MAX_LAYERS, *shape), bool)
     by_owner: dict[int, list[_Character]] = {}
     for character in found:
@@ -148,15 +144,11 @@ def _has_print(pixels: Any) -> bool:
 
 
 def _is_mostly_picture(page: Any) -> bool:
-    from pypdfium2 import raw
-
     boxes = (picture.get_bounds() for picture in page.get_objects([raw.FPDF_PAGEOBJ_IMAGE, raw.FPDF_PAGEOBJ_FORM], 1))
     return 2 * sum((right - left) * (top - bottom) for left, bottom, right, top in boxes) > math.prod(page.get_size())
 
 
 def _has_no_paint(text: Any) -> bool:
-    from pypdfium2 import raw
-
     red, green, blue, alpha = (ctypes.c_uint(255) for _ in range(4))
     raw.FPDFPageObj_GetFillColor(text, red, green, blue, alpha)
     modes = (raw.FPDF_TEXTRENDERMODE_INVISIBLE, raw.FPDF_TEXTRENDERMODE_CLIP)

@@ -9,6 +9,8 @@ from collections.abc import Container, Iterator
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
+lazy from pypdfium2 import raw
+
 from .equations import grouped
 from .notation import LOWERED, RAISED, UNKNOWN, Span, in_font, symbol_font, written
 
@@ -104,8 +106,6 @@ def _turned(box: Box, turns: int) -> Box:
 
 
 def _glyphs(characters: Any, unseen: Container[int]) -> Iterator[_Glyph]:
-    from pypdfium2 import raw
-
     matrix = raw.FS_MATRIX()
     x = ctypes.c_double()
     y = ctypes.c_double()
@@ -208,10 +208,8 @@ def _mark_levels(row: list[_Glyph]) -> None:
 
 def _strokes(page: Any) -> dict[int, list[Box]]:
     """Return the thin horizontal lines that a page draws, by their rounded height above its bottom."""
-    from pypdfium2.raw import FPDF_PAGEOBJ_PATH
-
     strokes: dict[int, list[Box]] = {}
-    for drawing in page.get_objects([FPDF_PAGEOBJ_PATH], max_depth=1):
+    for drawing in page.get_objects([raw.FPDF_PAGEOBJ_PATH], max_depth=1):
         left, bottom, right, top = box = drawing.get_bounds()
         if top - bottom < 2.5 < right - left:
             strokes.setdefault(round((bottom + top) / 2), []).append(box)
@@ -298,12 +296,8 @@ def _separators(row: list[_Glyph]) -> Iterator[str]:
         elif glyph.before == " ":
             yield " "
         elif glyph.before or last.text.isdigit() or glyph.text.isdigit():
-            yield (
-                " "
-                if gap > tracking + (0.12 if glyph.before or (last.text + glyph.text).isdigit() else 0.3)
-                and last.text.isascii()
-                else ""
-            )
+            word_gap = 0.12 if glyph.before or (last.text + glyph.text).isdigit() else 0.3
+            yield " " if gap > tracking + word_gap and last.text.isascii() else ""
         else:
             yield ""
 

@@ -4,7 +4,8 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+lazy import anydoc
 
 from atoll.protocol.base.printable import printable
 from atoll.protocol.base.units import several
@@ -14,9 +15,6 @@ from .office_formats import rewritten
 from .output import Output, Unreadable, check_size, read_whole, text_output
 from .rtf import Format, MarkReader, with_marks
 from .word_lists import list_number
-
-if TYPE_CHECKING:
-    import anydoc
 
 _NUMBERINGS = {
     "lower_alpha": "lowerLetter", "upper_alpha": "upperLetter", "lower_roman": "lowerRoman",
@@ -39,8 +37,6 @@ def convert_office_file(path: Path) -> Output:
 
 
 def _converted(content: bytes, lost: Counter[str]) -> Output:
-    import anydoc
-
     try:
         document = anydoc.to_document(content)  # Unlike to_markdown, it has no option to call a hosted service.
     except anydoc.ResourceLimitError as error:

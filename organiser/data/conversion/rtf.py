@@ -28,18 +28,7 @@ _FONTS = ("", "Symbol", "Wingdings", "Wingdings 2", "Wingdings 3", "Webdings")
 _LEVELS = {b"super": RAISED, b"up": RAISED, b"sub": LOWERED, b"dn": LOWERED, b"nosupersub": None}
 _MIN_SHIFT = 4
 """The half points from which text that is moved by hand counts as raised or lowered."""
-_NO_TEXT = (
-    b"fonttbl",
-    b"stylesheet",
-    b"listtable",
-    b"listtext",
-    b"pntext",
-    b"pn",
-    b"pict",
-    b"fldinst",
-    b"mmath",
-    b"moMath",
-)
+_NO_TEXT = b"fonttbl stylesheet listtable listtext pntext pn pict fldinst mmath moMath".split()
 
 
 class Format(NamedTuple):

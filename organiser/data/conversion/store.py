@@ -4,7 +4,7 @@ import contextlib
 import functools
 import hashlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -12,7 +12,7 @@ import msgspec
 
 from atoll.node.data.cache import write_atomically, write_unnamed
 from atoll.node.data.formats.documents import format_of
-from atoll.node.data.formats.streams import Source, head_of
+from atoll.node.data.formats.streams import Source, head_of, stamp_of
 from atoll.node.hub.access import cache_home
 from atoll.protocol.base.errors import DataError
 from atoll.protocol.base.printable import printable
@@ -109,14 +109,11 @@ def convert(path: Path, kind: Kind) -> Conversion:
 
 
 def _hash_of(path: Path) -> str:
-    if not os.path.isfile(path):
-        return ""
-    status = path.stat()
-    return _digest(path, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+    return _digest(path, stamp_of(path)) if os.path.isfile(path) else ""
 
 
 @functools.lru_cache(maxsize=1 << 16)
-def _digest(path: Path, *stamp: int) -> str:
+def _digest(path: Path, stamp: Hashable) -> str:
     return hash_range(path, hashlib.sha256())
 
 

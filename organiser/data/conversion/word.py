@@ -96,16 +96,12 @@ class _Reader:
                     yield from self._row(element)
             elif tag == "tc":
                 yield " ".join(filter(None, self.lines(element)))
+            elif tag in _OBJECTS or tag in ("oMath", "oMathPara"):
+                yield with_gaps(written(self._spans(element, {})))
             elif tag not in _UNSEEN:
-                yield from self._block(element)
+                yield from self.lines(element)
         if joined:
             yield joined
-
-    def _block(self, element: Element) -> Iterator[str]:
-        if tag_of(element) in _OBJECTS or tag_of(element) in ("oMath", "oMathPara"):
-            yield with_gaps(written(self._spans(element, {})))
-        else:
-            yield from self.lines(element)
 
     def _bullet(self, level: Element) -> str:
         form = own_format(level)

@@ -10,6 +10,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+lazy import openpyxl
+lazy from openpyxl.cell.rich_text import CellRichText
+lazy from openpyxl.utils import column_index_from_string
+lazy from openpyxl.xml.functions import fromstring
+
 from atoll.protocol.base.units import several
 
 from .cell_formats import shown
@@ -33,8 +38,6 @@ _WHITE = ("FFFFFF", 0)
 
 def convert_workbook(path: Path) -> Output:
     """Return a part for each sheet that is neither hidden nor empty. Raises :class:`Unreadable`."""
-    import openpyxl
-
     without_value = 0
     with open_office_file(path) as archive:
         for content in _sheet_contents(archive):
@@ -90,8 +93,6 @@ def _with_merged_cells(sheet: Any, lost: Counter[str]) -> Iterator[list[str]]:
 
     A merged cell is repeated in each row that has cells of its own. A heading is not, as it would become an example.
     """
-    from openpyxl.utils import column_index_from_string
-
     with sheet._get_source() as source:  # A sheet that is only read lists neither its merged nor its hidden cells.
         content = source.read()
     hidden_rows, hidden_columns = _hidden_lines(content)
@@ -179,9 +180,6 @@ def _colour(colour: Any) -> tuple[object, float]:
 
 def _inline_texts(content: bytes) -> dict[str, Any]:
     """Return the formatted texts that a sheet holds itself, by their cells. openpyxl reads only their letters."""
-    from openpyxl.cell.rich_text import CellRichText
-    from openpyxl.xml.functions import fromstring
-
     if b"inlineStr" not in content or b"rPr>" not in content:
         return {}
     texts = fromstring(content).iterfind(".//{*}c/{*}is")

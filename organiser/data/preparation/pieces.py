@@ -3,9 +3,8 @@
 import functools
 import hashlib
 import itertools
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
@@ -32,14 +31,8 @@ def in_threads[Item, Result](
     if len(first) < 2:
         yield from map(function, first)
         return
-    pending: deque[Future[Result]] = deque()
     with ThreadPoolExecutor(threads) as pool:
-        for item in itertools.chain(first, rest):
-            pending.append(pool.submit(function, item))
-            if len(pending) > threads:
-                yield pending.popleft().result()
-        while pending:
-            yield pending.popleft().result()
+        yield from pool.map(function, itertools.chain(first, rest), buffersize=threads)
 
 
 def write_pieces(

@@ -12,16 +12,16 @@ import re
 import threading
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+
+import numpy as np
+lazy from kingfisher_sdk import Scanner
 
 from atoll.node.data.formats.documents import format_of
 from atoll.node.data.formats.rows import TITLE_ROWS
 from atoll.node.data.formats.streams import HEAD, Source, head_as_text, head_of, plain_name
 
 from .decoding import is_binary
-
-if TYPE_CHECKING:
-    from kingfisher_sdk import Scanner
 
 MASK = "[secret]"
 LONGEST_SECRET = 1 << 14
@@ -186,8 +186,6 @@ _RULES = [
 @functools.cache
 def _scanner() -> Scanner:
     """Load Kingfisher's rules. It compiles them once, which takes several seconds, and keeps them in its own cache."""
-    from kingfisher_sdk import Scanner
-
     return Scanner(base64=False)
 
 
@@ -208,7 +206,6 @@ def _scanned(data: bytes) -> Iterator[_Secret]:
 
 def _suspect_lines(data: bytes) -> list[slice]:
     """Return the lines that have :data:`_SIGN`, each with the line before it. Other threads run meanwhile."""
-    import numpy as np
     import pyarrow
     import pyarrow.compute
 

@@ -125,7 +125,11 @@ def select(
     skip(lambda file: "describes the data" if file.name in described else None)
     stale = leftovers({file.name: file.path for file in candidates})
     skip(lambda file: None if file.is_named or file.name not in stale else _by_name(file) or stale[file.name])
-    _convert(result, config, on_progress)
+    skip(lambda file: None if file.is_named else _by_name(file))
+    skip(lambda file: None if file.size else "empty")
+    skip(lambda file: _ARCHIVE if plain_name(file.name).endswith(_ARCHIVES) else None)
+    if any(file.path for file in result.files):
+        convert_originals(result, config, on_progress)
     skip(lambda file: _unusable(file, has_scripts=bool(config.scripts)))
     _choose_tokens_or_text(result, where)
     mark_titles([file for file in result.files if file.path is not None])
@@ -135,7 +139,7 @@ def select(
     skip(lambda file: "test split" if file.split == "test" else None)
     text_size = sum(file.size for file in result.files if format_of(file.name) == "text" and not _is_script(file))
     all_text_size = sum(file.size for file in result.files if format_of(file.name) == "text")
-    table_size = sum(file.size for file in result.files) - all_text_size
+    table_size = result.size - all_text_size
     # A stray table beside a larger amount of plain text, or of source code, does not make the data set unusable.
     is_stray = max(text_size, all_text_size // 10) > table_size
     has_several = len({file.found_at for file in result.files}) > 1  # Nor does a workbook beside any other file.
@@ -155,17 +159,6 @@ def select(
     local = [Source(file.name, file.path, size=file.size) for file in result.files if file.path]
     result.warnings += markup_warnings(local, config)
     return result
-
-
-def _convert(selection: Selection, config: DataConfig, on_progress: OnProgress) -> None:
-    """Do :func:`convert_originals` for the user's own files, except those whose name or size rules them out."""
-    others = [file for file in selection.files if file.path is None]
-    selection.files = [file for file in selection.files if file.path is not None]
-    selection.skip(lambda file: None if file.is_named else _by_name(file))
-    selection.skip(lambda file: None if file.size else "empty")
-    selection.skip(lambda file: _ARCHIVE if plain_name(file.name).endswith(_ARCHIVES) else None)
-    convert_originals(selection, config, on_progress)
-    selection.files += others
 
 
 def _choose_tokens_or_text(selection: Selection, where: str) -> None:
@@ -253,7 +246,7 @@ def _left_out(selection: Selection, candidates: Sequence[Candidate], where: str)
     sizes: Counter[str] = Counter()
     for file in lost:
         sizes[kinds[file.name]] += file.size
-    used = sum(file.size for file in selection.files)
+    used = selection.size
     if sizes.total() <= used:
         return []
     ((kind, _),) = sizes.most_common(1)
@@ -278,12 +271,6 @@ def _by_name(file: Candidate) -> str | None:
 
 def _unusable(file: Candidate, *, has_scripts: bool) -> str | None:
     name = plain_name(file.name)
-    if not file.is_named and (reason := _by_name(file)):
-        return reason
-    if not file.size:
-        return "empty"
-    if name.endswith(_ARCHIVES):
-        return _ARCHIVE
     if file.path is None:
         is_text = name.endswith(_PROSE) or (has_scripts and name.endswith(_CODE))
         return _HUB_SCRIPT if format_of(name) == "text" and not is_text else None
