@@ -7,6 +7,8 @@
            many epochs, with batches of eight and atoll's peak learning rate. The targets are at most two facts fewer
            than TRL, and 88 % of the everyday answers. ``--peft`` also times a plain peft loop. From ``atoll host`` to
            the first answer, atoll should take at most 1.3 times as long, and within 1.5 times what it has predicted.
+``memory`` The first round of ``facts`` gives the peak RAM of each node and of the server, with their children. What
+           ``atoll host`` and the nodes state should be within 15 % of a node's.
 ``handbook`` The same commands train on a document that states those facts, and the export is asked the same questions.
 ``varied`` ``atoll swarm --epochs 3`` trains on 100 varied conversations, with and without rehearsal. That should raise
            the loss of 50 further ones by at most 1 %.
@@ -371,6 +373,7 @@ def main() -> None:
         "facts": lambda folder: first_screen.measure_facts(
             folder, options.facts, peer=options.peer, seed=options.seed, picture=options.picture
         ),
+        "memory": lambda folder: first_screen.measure_memory(folder, options.facts),
         "handbook": lambda folder: first_screen.measure_handbook(folder, options.facts),
         "varied": first_screen.measure_varied,
         "averages": lambda folder: lost_averages.measure(conversations(), options.seed),

@@ -22,7 +22,7 @@ from atoll.organiser.drafts.scaling import tuning_epochs
 from atoll.protocol.base.event_log import EVENT_FILE
 from atoll.protocol.rules.manifest import Manifest
 
-from .common import Row
+from .common import Row, descendants
 from .hosting import first_use, hosting
 from .judge import Fact, Judge, chat, read_set, varied_chats
 
@@ -37,14 +37,53 @@ PICTURE_WIDTH = 1180
 def measure_facts(folder: Path, name: str, *, peer: str | None, seed: int, picture: Path | None) -> Row:
     """Teach a set's facts. With the ``peer`` "trl", TRL does so instead, and "peft" is timed after atoll."""
     facts, everyday = read_set(name)
-    chats = [chat(question, fact.answer) for fact in facts for question in fact.questions]
-    random.Random(0).shuffle(chats)
+    chats = _chats_of(facts)
     judge = Judge(MODEL)
     model, row = _train_trl(folder, chats, judge, seed) if peer == "trl" else _train_chats(folder, chats, seed, picture)
     if peer == "peft":
         row["peft_seconds"] = _time_plain_loop(folder, len(chats))
         row["time_ratio"] = row["seconds"] / row["peft_seconds"]
     return row | _score(judge, model, facts, everyday)
+
+
+def _chats_of(facts: Sequence[Fact]) -> list[list[Row]]:
+    chats = [chat(question, fact.answer) for fact in facts for question in fact.questions]
+    random.Random(0).shuffle(chats)
+    return chats
+
+
+def measure_memory(folder: Path, name: str) -> Row:
+    """Return the peak RAM in the first round of :func:`measure_facts`, and what the server and the nodes state."""
+    facts, _ = read_set(name)
+    with hosting(folder, _options(folder, _chats_of(facts))) as server:
+        nodes = [server.start_node(index) for index in range(2)]
+        peaks = dict.fromkeys(server.family.children, 0)
+
+        def is_done() -> bool:
+            for child in server.family.children.values():
+                peaks[child.name] = max(peaks[child.name], _peak_memory(child.process.pid))
+            steps = [event["outer_step"] for event in _events(nodes[0].folder, "digest")]
+            return max(steps, default=0) > 0
+
+        server.wait_until(is_done)
+    by_host = next(line for line in server.log.read_text().splitlines() if " of RAM" in line)
+    by_nodes = [_events(node.folder, "resources")[0]["memory"] for node in nodes]
+    return {"measured": peaks, "stated_by_host": by_host, "stated_by_nodes": by_nodes}
+
+
+def _peak_memory(pid: int) -> int:
+    """Return the sum of the peak resident bytes of a process and those below it."""
+    total = 0
+    for process in descendants(pid):
+        with contextlib.suppress(OSError):  # It has just ended.
+            status = Path(f"/proc/{process}/status").read_text()
+            total += sum(1024 * int(size) for size in re.findall(r"VmHWM:\s*(\d+) kB", status))
+    return total
+
+
+def _events(state: Path, kind: str) -> list[Row]:
+    file = state / EVENT_FILE
+    return [event for event in read_events(file) if event["event"] == kind] if file.exists() else []
 
 
 def _time_plain_loop(folder: Path, chats: int) -> float:
@@ -147,7 +186,7 @@ def _exported(state: Path) -> tuple[Any, Row]:
     export = state.with_name("merged")
     _command("export", str(state), "-o", str(export), "--merge", "--dtype", "float32")
     manifest = Manifest.load(state / "manifest.toml")
-    digests = [event for event in read_events(state / EVENT_FILE) if event["event"] == "digest"]
+    digests = _events(state, "digest")
     row = {
         "batch": manifest.batch,
         "rate": manifest.inner["adamw_lr"],

@@ -4,9 +4,10 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 
-from atoll.node.models.config import HFModelConfig, InnerConfig, read_model_table
+from atoll.node.models.config import HFModelConfig, read_model_table
 from atoll.node.models.module_config import ModuleConfig
 from atoll.node.sizing import host
+from atoll.node.sizing.choice import Hardware, Workload, choose_fit
 from atoll.node.sizing.device import Settings, device_memory
 from atoll.node.sizing.shape import ModelShape
 from atoll.organiser.drafts.data_checks import cost_of
@@ -79,12 +80,13 @@ def node_hardware(manifest: Manifest, *, on_gpu: bool | None = None) -> str:
         on_gpu = shape.total > CPU_PARAMETERS
     settings = host.HostSettings.from_manifest(chain, on_gpu=on_gpu)
     is_pretrained = has_pretrained_model(manifest)
-    frugal = Settings(checkpointing=True, optimizer=InnerConfig.from_table(manifest.inner).optimizer)
-    on_cpu = host.host_memory(shape, replace(settings, on_gpu=False), is_pretrained=is_pretrained).total
+    training = choose_fit(Workload.from_manifest(chain), shape, Hardware()).settings
+    frugal = Settings(checkpointing=True, optimizer=training.optimizer)
+    on_cpu = host.host_memory(shape, replace(settings, on_gpu=False), training, is_pretrained=is_pretrained).total
     data_bytes = 0 if manifest.is_outdated else cost_of(manifest).disk  # Today's reader may not understand its index.
     return describe_hardware(
         device_memory(shape, frugal).total if settings.on_gpu else 0,
-        host.host_memory(shape, settings, is_pretrained=is_pretrained).total,
+        host.host_memory(shape, settings, is_pretrained=is_pretrained).total if on_gpu else on_cpu,
         host.disk_space(shape, settings, is_pretrained=is_pretrained).total + data_bytes,
         on_cpu if may_use_cpus and is_pretrained else 0,
     )

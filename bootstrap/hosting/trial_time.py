@@ -74,7 +74,8 @@ def _on_one_device(found: Prediction, device: Gpu) -> Prediction:
 
 def _ram_beside_training(found: Prediction) -> int:
     """Return the bytes that a node on a CPU needs in addition to what a GPU would hold."""
-    needs = needs_of(found.job, found.settings, replace(found.job.machines[0], gpu=GPUS["cpu"], gpus=1))
+    job = replace(found.job, shape=replace(found.job.shape, fill=1.0))  # Both terms then count one full sequence.
+    needs = needs_of(job, replace(found.settings, batch=1), replace(job.machines[0], gpu=GPUS["cpu"], gpus=1))
     return needs.ram - needs.device.memory.total
 
 

@@ -4,8 +4,10 @@ import importlib.util
 import sys
 from dataclasses import dataclass, field, replace
 
+from atoll.node.models.config import InnerConfig
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.rules.inner_optimizers import inner_optimizer
+from atoll.protocol.rules.manifest import Manifest
 
 from .device import RUNTIME, Fit, Settings, fit
 from .passes import largest_micro_batch
@@ -36,6 +38,20 @@ class Workload:
     """Whether a node may get a larger share than ``batch``, as in a run with ``round.nodes``."""
     has_graphs: bool = False
     """Whether a whole model on one card should have room for CUDA graphs. That never decides whether it fits."""
+
+    @classmethod
+    def from_manifest(cls, manifest: Manifest) -> Workload:
+        """Return what a run, or one of its stages, asks of a trainer whose updates the host encodes."""
+        inner = InnerConfig.from_table(manifest.inner)
+        stages = manifest.whole.stages
+        return cls(
+            inner.batch,
+            inner.optimizer,
+            micro_batch=stages.micro_batch if stages.count > 1 else None,
+            in_flight=stages.in_flight if stages.count > 1 else 0,
+            snapshot_share=(manifest.round.overlap > 0) / manifest.round.fragments,
+            is_batch_variable=manifest.batch > 0,
+        )
 
 
 @dataclass(frozen=True)

@@ -1,9 +1,10 @@
 """The RAM and the disk space that a node needs, and which of its vectors it keeps on disk.
 
 N is the number of trained parameters. The vectors and files are counted exactly. The fixed parts are estimates, and
-``bench/offload.py`` compares the total with real nodes on a CPU.
+``bench/offload.py`` and ``python -m bench.finetune memory`` compare the total with real nodes on a CPU.
 """
 
+import math
 from dataclasses import astuple, dataclass, replace
 
 from atoll.protocol.averaging.aggregators import HELD_BYTES, WINDOW
@@ -12,7 +13,9 @@ from atoll.protocol.codecs import averages_codec, get_codec
 from atoll.protocol.rules.manifest import Manifest
 
 from .device import Settings, device_memory
+from .passes import EFFICIENT_TOKENS, PassShape
 from .shape import ModelShape
+from .step_time import interruptible_sequences
 
 FIXED = 250_000_000
 """The bytes of a node's interpreter, libraries, chunk buffers and p2p daemon."""
@@ -20,6 +23,10 @@ CPU_TRAINER = 350_000_000
 """The bytes of a trainer process on the CPU, without its tensors."""
 CPU_PRETRAINED = 600_000_000
 """The further bytes of such a process with a Hugging Face model, measured by ``bench.finetune speed``."""
+CPU_SPEED = 5e11
+"""The operations per second assumed for training on a CPU, as on a fast desktop. A slower one takes smaller passes."""
+LONGEST_EXAMPLE = 8
+"""The longest example of padded data is assumed to be so many times as long as the mean."""
 GPU_TRAINER = 2_000_000_000
 """The bytes of RAM assumed for a trainer process that has loaded the libraries of a GPU."""
 REHEARSED_PREDICTIONS = 12_000
@@ -188,7 +195,8 @@ def host_memory(
         training = training or Settings(precision="float32", shards=settings.processes)
         # malloc keeps the memory of freed activations, and large gradients cannot use it.
         on_cpu = replace(training, runtime=0, chunked_loss=False, batch=None)
-        tensors = device_memory(shape, on_cpu)
+        largest = _largest_cpu_pass(shape, on_cpu)
+        tensors = device_memory(replace(shape, context=largest.length), replace(on_cpu, micro_batch=largest.sequences))
         own = tensors.total
         if on_cpu.shards == 1 and not settings.encodes_on_device:
             own -= tensors.weights  # A single process trains directly in the shared weights.
@@ -204,6 +212,18 @@ def host_memory(
         trainer=trainer,
         reducer=min(WINDOW * _group_bytes(shape, settings) // 128, HELD_BYTES) if settings.is_robust else 0,
     )
+
+
+def _largest_cpu_pass(shape: ModelShape, training: Settings) -> PassShape:
+    """Return the largest pass of a CPU, which keeps its passes to about a second, and computes no padding.
+
+    With chats of 60 tokens in a context of 1024, several share a pass, and that has about 512 tokens.
+    """
+    if training.in_flight:  # The stages of a lane must agree on the shape.
+        return PassShape(training.micro_batch, shape.context)
+    sequences = min(training.micro_batch, interruptible_sequences(shape, CPU_SPEED, math.inf))
+    length = max(round(LONGEST_EXAMPLE * shape.fill * shape.context), EFFICIENT_TOKENS)
+    return PassShape(sequences, min(length, shape.context))
 
 
 def disk_space(shape: ModelShape, settings: HostSettings, *, is_pretrained: bool = False) -> DiskSpace:

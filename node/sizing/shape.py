@@ -73,7 +73,7 @@ class ModelShape:
     has_capped_logits: bool = False
     """Whether the logits pass through a tanh, whose output is kept."""
     fill: float = 1.0
-    """The mean share of a sequence that is not padding. It saves time, but the memory must suffice for a full one."""
+    """The mean share of a sequence that is not padding. It saves time, and memory only on a CPU."""
     scored: float = 1.0
     """The share of those tokens that are trained, and so get logits."""
     overflows_float16: bool = False
@@ -206,7 +206,8 @@ class ModelShape:
             MissingFile: The frozen model of a LoRA run is not on the Hub, and its configuration was not fetched yet.
             NetworkError: The Hub cannot be reached.
         """
-        return replace(cls._of_model(manifest), is_packed=DataConfig.from_table(manifest.data).is_packed)
+        data = DataConfig.from_table(manifest.data)
+        return replace(cls._of_model(manifest), is_packed=data.is_packed, fill=data.fill or 1.0)
 
     @classmethod
     def _of_model(cls, manifest: Manifest) -> ModelShape:

@@ -3,7 +3,7 @@
 from atoll.protocol.rules.inner_optimizers import inner_optimizer
 
 from .device import Settings
-from .passes import SHORTEST
+from .passes import SHORTEST, interruptible_tokens
 from .shape import ModelShape
 
 BLOCK_SECONDS = 0.001
@@ -39,6 +39,12 @@ def launch_seconds(shape: ModelShape, settings: Settings) -> float:
 def computed_tokens(shape: ModelShape) -> int:
     """Return the mean length of a sequence in a pass."""
     return min(max(round(ROUNDED_UP * shape.fill * shape.context), SHORTEST), shape.context)
+
+
+def interruptible_sequences(shape: ModelShape, speed: float, longest: float) -> int:
+    """Return the largest micro-batch for :func:`interruptible_tokens`, at ``speed`` operations per second."""
+    operations = 6 * (shape.total + shape.layers * shape.width * shape.context)
+    return max(interruptible_tokens(speed / operations, longest) // shape.context, 1)
 
 
 def step_seconds(shape: ModelShape, settings: Settings, batch: int, speed: float, link: float) -> float:

@@ -9,10 +9,9 @@ from atoll.node.models.config import InnerConfig
 from atoll.node.models.spec import ModelSpec
 from atoll.node.sizing.choice import Hardware, Workload, choose_fit
 from atoll.node.sizing.device import RUNTIME, Fit
-from atoll.node.sizing.passes import interruptible_tokens
 from atoll.node.sizing.precision import Precision
 from atoll.node.sizing.shape import ModelShape
-from atoll.node.sizing.step_time import EFFICIENCY
+from atoll.node.sizing.step_time import EFFICIENCY, interruptible_sequences
 
 from .device import dtype_name, free_memory, half_precision, is_unified, release_cache, time_device, training_precision
 from .options import DeviceOptions
@@ -99,8 +98,7 @@ def _interruptible_sequences(shape: ModelShape, device: torch.device, dtype: tor
     with torch.random.fork_rng([]):  # Dropout must not depend on how many products were timed.
         speed = EFFICIENCY * product_speed(device, dtype)
     release_cache(device)
-    operations = 6 * (shape.total + shape.layers * shape.width * shape.context)
-    return max(interruptible_tokens(speed / operations, longest) // shape.context, 1)
+    return interruptible_sequences(shape, speed, longest)
 
 
 def fit_with_options(

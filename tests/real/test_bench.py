@@ -47,6 +47,12 @@ TINY = {
         "facts = [replace(fact, answer='Yes.', questions=[*'abcdefgh']) for fact in facts[:2]]; "
         "part.MODEL, part.read_set = MODEL, lambda _: (facts, everyday[:2])",
     ),
+    "finetune memory": (
+        "",
+        "part = bench.first_screen; facts, everyday = part.read_set('shop'); "
+        "facts = [replace(fact, answer='Yes.', questions=[*'abcdefgh']) for fact in facts[:2]]; "
+        "part.MODEL, part.read_set = MODEL, lambda _: (facts, everyday)",
+    ),
     "finetune handbook": (
         "",
         "part = bench.first_screen; facts, everyday = part.read_set('shop'); "

@@ -16,7 +16,7 @@ from typing import Literal, cast
 from atoll.node.hub.access import cache_home
 from atoll.node.islands.device_survey import Survey, may_have_gpu, survey_devices
 from atoll.node.islands.encoding.device_encoder import coding_of
-from atoll.node.models.config import AnyModelConfig, InnerConfig, read_model_table
+from atoll.node.models.config import AnyModelConfig, read_model_table
 from atoll.node.models.files import listing, stored
 from atoll.node.sizing import host
 from atoll.node.sizing.audit import check_size
@@ -257,7 +257,7 @@ def assess(
         machines: The number of machines in the island.
         held: The bytes of RAM that this node's trainer already has.
     """
-    model, inner = read_model_table(manifest.model), InnerConfig.from_table(manifest.inner)
+    model = read_model_table(manifest.model)
     is_pretrained, cards = "weights" in model.pins(), survey.usable(options.device)
     card, name = Hardware(precision=cpu_precision(shape.width)), "the CPU"
     if cards:
@@ -269,15 +269,8 @@ def assess(
     stages, shards = manifest.whole.stages, processes * machines
     encode = options.encode if shards == stages.count == 1 else "host"
     coding, _ = coding_of(manifest, encode, options.device if card.kind == "cuda" else "cpu")
-    run = Workload(
-        inner.batch,
-        inner.optimizer,
-        micro_batch=stages.micro_batch if stages.count > 1 else None,
-        in_flight=stages.in_flight if stages.count > 1 else 0,
-        encoding_vectors=0 if coding is None else 1 + (coding.decay is not None),
-        snapshot_share=(manifest.round.overlap > 0) / manifest.round.fragments,
-        is_batch_variable=manifest.batch > 0,
-    )
+    vectors = 0 if coding is None else 1 + (coding.decay is not None)
+    run = replace(Workload.from_manifest(manifest), encoding_vectors=vectors)
     fitted = choose_fit(run, shape, card, limit=options.device_memory, shards=shards)
     is_planned, training = bool(cards) or fitted.is_limited, fitted.settings
     findings = [_check_device(fitted, name)] if is_planned else []
