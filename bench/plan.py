@@ -4,8 +4,9 @@
 - ``churn`` runs the simulated swarm while its peers lose power and return.
 - ``optimizer`` measures the optimizer's share of an inner step at the default batch of a preset.
 - ``traffic`` counts the bytes that a token moves in device memory, which bound the planned speed of a GPU.
+- ``speeds`` compares that speed with published measurements of other trainers.
 
-The predictions are given the measured time of an inner step, as ``--step-time`` gives it, so they test the model of
+The first two are given the measured time of an inner step, as ``--step-time`` gives it, so they test the model of
 rounds and failures and not the assumed speed of a device.
 """
 
@@ -22,13 +23,15 @@ from pathlib import Path
 
 from atoll.node.sizing.shape import ModelShape
 from atoll.organiser.drafts import scaling
+from atoll.organiser.planning.gpus import GPUS
 from atoll.organiser.planning.job import Job, Settings
-from atoll.organiser.planning.machines import GPUS, Machine
+from atoll.organiser.planning.machines import Machine
 from atoll.organiser.planning.prediction import predict
 
 from . import utilisation
 from .support.common import Failed, Row, end_on_sigterm, table
 from .support.network import Unavailable
+from .support.published_speeds import RUNS
 
 LINKS = (("plain", 8.0, 100.0), ("plain", 40.0, 20.0), ("overlapped", 2.0, 100.0))
 """The setting of ``bench.utilisation``, the Mbit/s and the round trip in milliseconds."""
@@ -169,7 +172,7 @@ def traffic(presets: list[str]) -> Iterator[Row]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("check", choices=["links", "churn", "optimizer", "traffic"])
+    parser.add_argument("check", choices=["links", "churn", "optimizer", "traffic", "speeds"])
     parser.add_argument("--seconds", type=float, default=45, help="seconds on each link")
     parser.add_argument("--seeds", type=int, default=2, help="seeds of each simulated case")
     parser.add_argument("--presets", nargs="+", default=["10m", "60m", "150m", "400m", "1b"])
@@ -178,6 +181,9 @@ def main() -> int:
     if options.check == "optimizer":  # Many peers give the smallest default batch.
         columns = [("preset", "preset", "s"), ("batch", "batch", "d"), ("share", "optimizer's share", ".1%")]
         print(table(list(optimizer(options.presets, peers=256)), columns))
+        return 0
+    if options.check == "speeds":
+        print(table([_row(run.name, "tokens/s", run.calculated(), run.tokens_per_second) for run in RUNS], COLUMNS))
         return 0
     if options.check == "traffic":
         columns = [

@@ -29,8 +29,9 @@ from typing import Any, NamedTuple
 
 from tests.support.manifests import new_manifest
 
+from atoll.organiser.planning.gpus import GPUS
 from atoll.organiser.planning.job import Job, Settings
-from atoll.organiser.planning.machines import GPUS, Machine
+from atoll.organiser.planning.machines import Machine
 from atoll.organiser.planning.models import sized_shape
 from atoll.organiser.planning.needs import stage_seconds
 from atoll.organiser.planning.network import DAEMON_RATE, LINK_OVERHEAD

@@ -24,7 +24,7 @@ from tests.churn.scenarios import ORDINARY_BACK, ORDINARY_EVERY, Card, Scenario,
 from tests.churn.trial import ScenarioTrial
 from tests.simulated.schedules import ORDINARY, draw_schedule
 
-from atoll.organiser.planning.machines import GPUS
+from atoll.organiser.planning.gpus import GPUS
 
 from ..support.common import Row, table
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 
 from atoll.node.islands.device_survey import may_have_gpu, survey_devices
 from atoll.organiser.planning.audits import NAME_A_NODE, UNAUDITED_STRANGERS, Observer, cannot_be_audited
-from atoll.organiser.planning.machines import GPUS, Gpu, find_gpu
+from atoll.organiser.planning.gpus import GPUS, Gpu, find_gpu
 from atoll.protocol.base.errors import ResourceError, UsageError
 from atoll.protocol.base.host_limits import available_memory, cores
 from atoll.protocol.rules.manifest import Manifest

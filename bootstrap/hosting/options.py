@@ -126,6 +126,7 @@ class PlanArguments(DateOptions):
     gpu_memory: str | None = None
     tflops: float | None = None
     mfu: float | None = None
+    benchmark: str | None = None
     step_time: str | None = None
     ram: str | None = None
     up: str | None = None

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from atoll.node.sizing.step_time import computed_tokens
 from atoll.organiser.drafts.scaling import SMALL
-from atoll.organiser.planning.machines import GPUS, Gpu
+from atoll.organiser.planning.gpus import GPUS, Gpu
 from atoll.organiser.planning.needs import needs_of
 from atoll.organiser.planning.overview import Trial
 from atoll.organiser.planning.planner import Plan
@@ -38,7 +38,7 @@ def predict_trial(plan: Plan) -> Trial | None:
     found, given = plan.found, plan.request.machine
     is_cpu_chosen = str(given.get("gpu", "")).lower() == "cpu"
     has_own_gpu = "gpu" in given and not is_cpu_chosen
-    has_own_speed = plan.request.machines is not None or "tflops" in given or found.job.step_time is not None
+    has_own_speed = plan.request.machines is not None or given.keys() & {"tflops", "benchmark"} or found.job.step_time
     if has_own_gpu or has_own_speed or plan.request.deadline or not found.fits or found.job.shape.total <= SMALL:
         return None
     device = GPUS["cpu"] if is_cpu_chosen else device_here("auto")
@@ -57,7 +57,7 @@ def _on_one_device(found: Prediction, device: Gpu) -> Prediction:
         speed = cpu_speed(found.settings.batch * computed_tokens(shape), shape.width, shape.ffn)
         for_training = max(ram - FEWEST_NODES * _ram_beside_training(found), 0)
         device = replace(device, tflops=speed / 1e12, gigabytes=for_training / 2**30)
-        job = replace(job, mfu=CPU_EFFICIENCY, is_mfu_fixed=True)
+        job = replace(job, mfu=CPU_EFFICIENCY)
     share = replace(
         device,
         tflops=device.tflops / job.gpus,

@@ -138,7 +138,7 @@ def register(app: typer.Typer, bootstrap: Command) -> None:
     roles = ("manifest", "state", "json", "share_data", "data", "archive", "relay")
     own = ("address", "state", "data", "val_data", "listen", "seed", "timeout", "log", "http")
     planned = ("parameters", "layers", "width", "output", "force", "as_json", "relay_rate", "helper_rate")
-    inherit(host, plan, without=(*planned, *LIVE_OPTIONS))
+    inherit(host, plan, without=(*planned, "kwh_price", "rent_price", *LIVE_OPTIONS))
     inherit(host, bootstrap, without=roles)
     inherit(host, observe, without=(*own, "max_upload", "max_download"))
     app.command(short_help="Start a run on this server.", rich_help_panel="Organise a run")(host)

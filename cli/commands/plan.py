@@ -37,7 +37,7 @@ from atoll.cli.options.setting_options import (
 from atoll.cli.output.manifest_output import VerboseOption, announce_model, print_draft, print_notes
 from atoll.node.reporting.command_warnings import print_warning
 from atoll.organiser.drafts.summaries import Notes
-from atoll.organiser.planning import DEFAULT_NODES, DOWNTIME, HOME_TRAFFIC, RTT
+from atoll.organiser.planning import DEFAULT_NODES, DOWNTIME, HOME_TRAFFIC, KWH_PRICE, RENT_PRICE, RTT
 from atoll.protocol.base.errors import AddressError, ResourceError, UsageError
 from atoll.protocol.status.attendance.hours import read_hours
 
@@ -193,7 +193,10 @@ def plan(
         Path | None, _machine("--machines", "Unequal machines, as TOML. The options above are its defaults.", "FILE")
     ] = None,
     rtt: Annotated[str, _machine("--rtt", "The nodes' round-trip time.", "DURATION")] = RTT,
-    mfu: Annotated[float | None, _machine("--mfu", "The share of peak speed reached.", default="0.35")] = None,
+    mfu: Annotated[float | None, _machine("--mfu", "The share of peak speed reached.", default="calculated")] = None,
+    benchmark: Annotated[
+        Path | None, _machine("--benchmark", "The GPU's speed, from `atoll doctor --benchmark --json`.", "FILE")
+    ] = None,
     step_time: Annotated[
         str | None, _machine("--step-time", "The measured time of a step of --batch sequences.", "DURATION")
     ] = None,
@@ -272,8 +275,14 @@ def plan(
             default="if it has the memory",
         ),
     ] = None,
+    kwh_price: Annotated[float, _machine("--kwh-price", "The price of a kWh.", "DOLLARS")] = KWH_PRICE,
+    rent_price: Annotated[
+        float, _machine("--rent-price", "The price of a rented H100 for an hour.", "DOLLARS")
+    ] = RENT_PRICE,
 ) -> int:
     """Predict whether a run will work and how long it will take, and choose its settings.
+
+    It begins with the time and the cost of the swarm, of its best card alone and of a rented one.
 
     `atoll host` makes the same plan from the same options. It aims for 95 % utilisation at the least cost in learning,
     or else reports the bottleneck. The exit code is 7 if the model does not fit the machines. A model of --parameters
@@ -329,7 +338,9 @@ def plan(
         rates = planned.learning_rates  # This refuses a wrong --lr, also if the output has no rates.
         notes = Notes(warnings=planned.warnings)
         if not as_json:
-            notes.lines = planned.lines() if verbose else overview.plan_lines(planned)
+            notes.lines = (
+                [*overview.comparison_lines(planned), "", *planned.lines()] if verbose else overview.plan_lines(planned)
+            )
         print_notes(notes)
         draft = write_plan(planned)
     if draft is not None and output is not None:
@@ -351,6 +362,7 @@ def plan(
             "server_traffic": planned.traffic and planned.traffic.to_json(),
             "volunteer_traffic": planned.run_traffic and planned.run_traffic.volunteer_json(),
             "traffic_budget_cost": round(planned.budget_cost, 4),
+            "outlay": planned.outlay and planned.outlay.to_json() | {"command": planned.alone_command},
             "audits": planned.audits and planned.audits.to_json(),
             "helper_rate": 8 * job.helper or None,
             "preset": request.draft.model_choice.preset,

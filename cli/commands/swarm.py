@@ -100,7 +100,8 @@ def swarm(
     and the final checkpoint.
 
     By default it trains on at least 1.2M tokens. With another model, data or settings, it aims for four minutes, but
-    stops before it would only memorise small data. A manifest has its own length.
+    stops before it would only memorise small data. A manifest has its own length. With --nodes 1 and --tokens or
+    --epochs, it trains on one card with the defaults of a hosted run.
 
     Examples:
 

@@ -89,6 +89,21 @@ def before_data(draft: Draft, *, is_drafted: bool) -> tuple[Draft, Notes]:
     return draft.with_defaults(assumed), Notes([SUBWORDS_NOTE.format(TOKENIZER)])
 
 
+def with_stand_in(draft: Draft) -> tuple[Draft, Notes]:
+    """Like :func:`with_tokenizer` for a model of which only the size is known, and which is taken to read subwords."""
+    if draft.wants_bytes or "model.tokenizer" in draft.values or data_paths(draft)[0] == "private":
+        return with_tokenizer(draft)
+    try:
+        folder = _local_copy()
+    except (NetworkError, ConfigError) as error:
+        raise type(error)(
+            f"--parameters counts the data with the tokenizer {TOKENIZER}, which is not available: {error}. Give "
+            "--tokenizer DIR to use another"
+        ) from None
+    note = f"tokens: counted with the tokenizer of {TOKENIZER}; see --tokenizer"
+    return draft.with_defaults({"model.tokenizer": str(folder)}), Notes.caution(note)
+
+
 def _with_subwords(draft: Draft, data: DataConfig | None = None) -> tuple[Draft, Notes]:
     try:
         folder = _local_copy()

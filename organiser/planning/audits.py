@@ -15,11 +15,12 @@ from atoll.protocol.audit.spot_check import MAX_MEMBERS, rows_of_look
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.base.units import format_duration, human_bytes
 
-from .job import MFU
-from .machines import GPUS, Gpu
+from .gpus import GPUS, Gpu
 from .network import bytes_per_parameter
 from .prediction import Prediction
 
+AUDIT_MFU = 0.35
+"""The assumed share of a GPU's peak that an audit reaches, whose passes are small and not compiled."""
 THREAD_SPEED = 7.5e10
 """The operations per second of one CPU thread in a spot check, as measured by ``python -m bench.probes time``."""
 SECONDS_PER_VALUE = 1e-8
@@ -54,7 +55,7 @@ class Observer:
 
     def operations_per_second(self, size: CheckSize) -> float:
         if self.device.name != "cpu":
-            return 1e12 * self.device.tflops * MFU
+            return 1e12 * self.device.tflops * AUDIT_MFU
         return THREAD_SPEED * min(self.threads or size.threads, self.cores)
 
 

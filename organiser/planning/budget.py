@@ -18,7 +18,7 @@ from .job import Job
 from .prediction import Prediction, predict
 from .saving import Saver
 from .search import choose, least_tokens
-from .waiting import with_waiting, without_hurry
+from .waiting import soonest, with_waiting, without_hurry
 
 SETTLED = 1.1
 """Settings that were chosen for a budget within this factor of the final one are kept."""
@@ -64,7 +64,9 @@ class Budgets:
         """Return the plan for a budget, whose nodes wait for the rounds where that pays."""
         if not self.job.is_tuned:
             return self.saver.save(without_hurry(self._searched(tokens), self.fixed), self.fixed)
-        return self._waiting(tokens) if tokens >= self.epoch else self._fastest(tokens)
+        if tokens < self.epoch:
+            return self._fastest(tokens)
+        return self.saver.save(soonest(self._searched(tokens), self.fixed), self.fixed)
 
     def check_epochs(self, epochs: float) -> None:
         """Raise :class:`UsageError` if so many passes over the data are too few for a plan."""
@@ -81,7 +83,7 @@ class Budgets:
     def _fastest(self, tokens: float) -> Prediction:
         return self.saver.save(self._searched(tokens), self.fixed)
 
-    def _waiting(self, tokens: float, seconds: float | None = None) -> Prediction:
+    def _waiting(self, tokens: float, seconds: float) -> Prediction:
         return self.saver.save(with_waiting(self._searched(tokens), self.fixed, seconds), self.fixed)
 
     def usual(self) -> Prediction:

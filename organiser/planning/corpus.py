@@ -32,10 +32,15 @@ class Suggestion:
     epochs: float
     tokens_per_byte: float | None = None
 
+    @property
+    def words(self) -> list[str]:
+        """The options that choose it."""
+        if self.tokens_per_byte is None:
+            return ["--data", self.source]
+        return ["--data", self.source, "--set", f"data.tokens_per_byte={self.tokens_per_byte:g}"]
+
     def describe(self) -> str:
-        text = f"--data {self.source}"
-        if self.tokens_per_byte is not None:
-            text += f" --set data.tokens_per_byte={self.tokens_per_byte:g}"
+        text = " ".join(self.words)
         epochs = f"{self.epochs:.2g}" if self.epochs >= 0.01 else "less than 0.01"
         text += " (1 epoch)" if epochs == "1" else f" ({epochs} epochs)"
         return text if self.source == CORPUS else f"{text}, whose large files cost more disk and traffic"

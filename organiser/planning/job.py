@@ -11,8 +11,6 @@ from atoll.protocol.rules.manifest import Manifest
 
 from .machines import Machine
 
-MFU = 0.35
-"""The assumed share of a GPU's peak speed that training reaches."""
 STARTUP = 30.0
 """The seconds that a node is assumed to need to start and find the run."""
 CHECKPOINT_EVERY: int = Manifest.SUGGESTED["state"]["checkpoint_every"]
@@ -39,7 +37,8 @@ class Job:
     is_pretrained: bool = False
     rtt: float = 0.1
     """The round-trip time between nodes in seconds."""
-    mfu: float = MFU
+    mfu: float | None = None
+    """The share of their peak that the cards reach, which replaces the one that :mod:`.speed` calculates."""
     step_time: float | None = None
     """The measured seconds of an inner step, which replace the calculated ones."""
     mtbf: float = math.inf
@@ -67,8 +66,6 @@ class Job:
     """Whether the nodes divide one batch by speed, if they fit into one group."""
     counts_tokens: bool = False
     """Whether a run with a divided batch gets ``budget.by = "tokens"``, so that its rounds may grow longer."""
-    is_mfu_fixed: bool = False
-    """Whether ``mfu`` holds as given. Otherwise a card's memory bandwidth or its host can lower it."""
     is_tuned: bool = False
     """Whether the run fine-tunes trained weights."""
     examples_per_sequence: float | None = None

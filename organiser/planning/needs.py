@@ -15,24 +15,19 @@ from atoll.node.sizing.shape import ModelShape
 from atoll.node.sizing.step_time import computed_tokens, launch_seconds
 from atoll.organiser.drafts import rehearsing
 from atoll.organiser.drafts.stage_drafts import IN_FLIGHT_PER_STAGE
-from atoll.protocol.rules.inner_optimizers import inner_optimizer
 from atoll.protocol.rules.tables.round_section import rounds_in_flight
 
+from . import speed
+from .gpus import Gpu
 from .job import Job, Settings
 from .lanes import Pipeline, as_nodes, stage_of, stages_of
-from .machines import Gpu, Machine
+from .machines import Machine
 
-BLOCK_TRAFFIC = 400
-"""The bytes that a token moves in device memory outside the matrix products, for each unit of width in each layer.
+REPLAYED = 0.07
+"""The time of a pass that CUDA graphs replay, however small, as a share of the time to launch its kernels one by one.
 
-Counted for the uncompiled forward and backward pass by ``python -m bench.plan traffic``.
+It is the host's share for LoRA on the null GPU (bench/figures.md). The card also needs microseconds for each kernel.
 """
-NORM_TRAFFIC = 20
-"""The same for each value of a further norm, such as QK-norm."""
-LOGIT_TRAFFIC = 48
-"""The same for each logit."""
-REACHED = 0.8
-"""The assumed share of a GPU's peak speed, or of its memory bandwidth, that a single large operation reaches."""
 ACTIVATION_BYTES = 1.03
 """The bytes of an int8 activation with its share of the block's scale."""
 MACHINE_GPUS = 8
@@ -74,6 +69,8 @@ class Needs:
     """The time in which the host launches one pass of a whole model, however small."""
     spare_seconds: float = 0.0
     """The part of a step in which the device waits for that, and which a larger batch would fill."""
+    mfu: float | None = None
+    """The share of the card's peak that a step reaches, with repeated passes. It is None for a measured step."""
     host: HostSettings = field(default_factory=HostSettings)
     """The settings from which its RAM and disk space follow."""
 
@@ -140,23 +137,21 @@ def needs_of(job: Job, settings: Settings, machine: Machine) -> Needs:
     ram = peers * host.host_memory(shape, on_host, device.settings, is_pretrained=job.is_pretrained).total
     disk = peers * (host.disk_space(shape, on_host, is_pretrained=job.is_pretrained).total + job.data.disk)
 
-    # The seconds of each stage: for one sequence, for the repeated part of that, and for the optimizer's update.
+    # The seconds of each stage: for one sequence, for the repeated part of that, and for what every step needs once.
     passes = stage_seconds(job, settings, machine)
     repeats = [
-        seconds * _repeats(fits[stage]) / _passes(stage, fits[stage])
+        seconds * _repeats(fits[stage]) / speed.passes(stage, _repeats(fits[stage]))
         for seconds, stage in zip(passes, stages, strict=True)
     ]
-    updates = [0.0]
-    operations = inner_optimizer(job.optimizer).operations
-    if operations and not shape.frozen and not job.step_time:
-        updates = [operations * shape.width * stage.trained / _speed(job, peer, device) for stage in stages]
+    updates = [_fixed_seconds(job, settings, stage, peer, fits[stage]) for stage in stages]
     in_passes = settings.batch * statistics.fmean(passes)
-    launching = _launch_seconds(job, shape, peer, device) if settings.stages == 1 else 0.0
+    launching = _launch_seconds(job, settings, shape, peer, device) if settings.stages == 1 else 0.0
     in_passes += _rehearsal_seconds(job, settings, peer, device)
     shared_passes = _passes_with_rehearsal(job, settings, peer, device)
     if shared_passes > 1:  # The host's time then grows with the batch.
         in_passes = max(in_passes, shared_passes * launching)
     compute = max(in_passes, launching) + statistics.fmean(updates)
+    operations = settings.batch * speed.passes(shape, _repeats(device)) * speed.forward_operations(job.shape, shape)
     needs = Needs(
         machine,
         device,
@@ -168,6 +163,7 @@ def needs_of(job: Job, settings: Settings, machine: Machine) -> Needs:
         repeated=settings.batch * statistics.fmean(repeats) / compute,
         update_seconds=max(updates),
         launch_seconds=launching,
+        mfu=None if job.step_time else operations / (compute * peer.gpus * peer.gpu.tflops * 1e12),
         spare_seconds=max(launching - in_passes, 0.0),
         host=on_host,
     )
@@ -206,15 +202,26 @@ def busy_batch(job: Job, batch: int, limit: int) -> int:
 
 def _sequence_seconds(job: Job, settings: Settings, stage: ModelShape, peer: Machine, device: Fit) -> float:
     """Return what a sequence adds to a step. The host launches kernels while the device runs, so the slower counts."""
-    computing = _passes(stage, device) * _forward_operations(job.shape, stage) / _pass_speed(job, stage, peer, device)
-    launching = _launch_seconds(job, stage, peer, device)
+    card = _card(job, peer, device)
+    computing = speed.sequence_seconds(job.shape, stage, card, _repeats(device)) / peer.gpus
+    for_weights = speed.weights_seconds(stage, card, _repeats(device))
+    launching = _launch_seconds(job, settings, stage, peer, device)
     if settings.stages > 1:
-        return max(computing, launching)
+        return max(computing + for_weights, launching)
     at_once = peer.gpus * most_sequences(computed_tokens(stage), device.settings.micro_batch, stage.context)
     passes = math.ceil(settings.batch / at_once)
     if passes == 1:  # The host's time does not grow with the batch.
         return computing
-    return max(computing, passes * launching / settings.batch)
+    return max(computing + (passes - 1) * for_weights / settings.batch, passes * launching / settings.batch)
+
+
+def _fixed_seconds(job: Job, settings: Settings, stage: ModelShape, peer: Machine, device: Fit) -> float:
+    """Return what a step takes with any batch: the update, and for a whole model the weights of its first pass."""
+    if job.step_time:
+        return 0.0
+    card = _card(job, peer, device)
+    update = speed.update_seconds(stage, card, job.optimizer) / peer.gpus
+    return update if settings.stages > 1 else update + speed.weights_seconds(stage, card, _repeats(device))
 
 
 def _rehearsal_seconds(job: Job, settings: Settings, peer: Machine, device: Fit) -> float:
@@ -222,7 +229,7 @@ def _rehearsal_seconds(job: Job, settings: Settings, peer: Machine, device: Fit)
     if not job.rehearsal.rows or job.step_time or settings.stages > 1:
         return 0.0
     row = replace(job.shape, fill=min(job.rehearsal.tokens / job.shape.context, 1.0), scored=REHEARSED_ANSWERS)
-    computing = _passes(row, device) * _forward_operations(row, row) / _pass_speed(job, row, peer, device)
+    computing = speed.sequence_seconds(row, row, _card(job, peer, device), _repeats(device)) / peer.gpus
     rows_of_node = job.rehearsal.rows * job.tokens / job.shape.context / job.nodes
     unseen = min(REHEARSED / rows_of_node, 1.0)
     return settings.batch * job.rehearsal.rows * computing * (1 + rehearsing.BASE_PASS * unseen)
@@ -241,59 +248,21 @@ def _passes_with_rehearsal(job: Job, settings: Settings, peer: Machine, device: 
     return (1 - share_with_more) * math.ceil(fewer / at_once) + share_with_more * math.ceil((fewer + 1) / at_once)
 
 
-def _launch_seconds(job: Job, stage: ModelShape, peer: Machine, device: Fit) -> float:
+def _launch_seconds(job: Job, settings: Settings, stage: ModelShape, peer: Machine, device: Fit) -> float:
     """Return the host's time for a pass. A speed that the user gives includes it, and so does that of a CPU."""
-    if job.step_time or job.is_mfu_fixed or peer.gpu.name == "cpu":
+    if job.step_time or job.mfu or peer.gpu.name == "cpu":
         return 0.0
-    return launch_seconds(stage, device.settings)
+    has_graphs = settings.stages == 1 and peer.gpus == 1 and not stage.experts
+    return launch_seconds(stage, device.settings) * (REPLAYED if has_graphs else 1)
 
 
-def reachable_mfu(job: Job, gpu: Gpu, stage: ModelShape | None = None) -> float:
-    """Return the share of a card's peak speed that the passes through a stage, or else the whole model, reach.
-
-    Norms, activations and the loss wait for the memory between the matrix products. Their bytes grow with the width
-    and the products with its square, so a narrow model cannot keep a card with much arithmetic busy.
-    """
-    if job.is_mfu_fixed:
-        return job.mfu
-    stage = stage or job.shape
-    in_block = BLOCK_TRAFFIC * stage.width + NORM_TRAFFIC * stage.extra_norms
-    traffic = in_block * stage.layers * computed_tokens(stage) + LOGIT_TRAFFIC * _logits(stage)
-    waiting = traffic / gpu.bandwidth
-    computing = 3 * _forward_operations(job.shape, stage) / (gpu.tflops * 1e12)
-    return min(job.mfu, REACHED * computing / (computing + waiting))
-
-
-def _pass_speed(job: Job, stage: ModelShape, peer: Machine, device: Fit) -> float:
-    """Like :func:`_speed`, within what the memory allows the passes through ``stage``."""
-    within_memory = peer.gpus * peer.gpu.tflops * 1e12 * reachable_mfu(job, peer.gpu, stage)
-    return min(_speed(job, peer, device), within_memory)
-
-
-def _speed(job: Job, peer: Machine, device: Fit) -> float:
-    """Return the floating-point operations per second of a peer."""
-    slowdown = 1 if device.settings.precision == peer.gpu.precision else FLOAT32_SLOWDOWN
-    return peer.gpus * peer.gpu.tflops * 1e12 * job.mfu / slowdown
+def _card(job: Job, peer: Machine, device: Fit) -> Gpu:
+    """Return one of a peer's cards, with the speed that it has in this job."""
+    gpu = replace(peer.gpu, sustained=job.mfu, bandwidth=math.inf) if job.mfu else peer.gpu
+    if device.settings.precision == gpu.precision:
+        return gpu
+    return replace(gpu, sustained=gpu.sustained / FLOAT32_SLOWDOWN)
 
 
 def _repeats(device: Fit) -> int:
     return device.settings.checkpointing + device.settings.recompute
-
-
-def _passes(shape: ModelShape, device: Fit) -> int:
-    """Return the cost of training on a sequence, in forward passes. Frozen weights need no gradients."""
-    return (2 if shape.frozen else 3) + _repeats(device)
-
-
-def _forward_operations(whole: ModelShape, stage: ModelShape) -> float:
-    """Return the floating-point operations of one sequence's forward pass through a stage or the whole model."""
-    weights = stage.total - stage.embeddings  # The input embedding is only looked up, and the head counts below.
-    if whole.experts:  # A token meets only its own experts, whose widths add up to ``ffn``.
-        weights -= stage.layers * max(whole.experts // whole.layers - 3 * whole.width * whole.ffn, 0)
-    tokens = computed_tokens(stage)
-    return (2 * weights + 2 * stage.layers * stage.width * tokens) * tokens + 2 * stage.width * _logits(stage)
-
-
-def _logits(stage: ModelShape) -> float:
-    """Return the mean number of logits of a sequence."""
-    return stage.vocab * stage.context * stage.fill * stage.scored

@@ -1,72 +1,241 @@
-"""What a planned run takes in electricity, and how long one rented H100 would take for it."""
+"""Compares three ways to a plan's result in time and money: its swarm, its best machine alone, and a rented card."""
 
 import math
+import time
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Literal
 
-from atoll.protocol.base.units import format_duration
+from atoll.protocol.base.errors import UsageError
+from atoll.protocol.base.units import format_duration, several
+from atoll.protocol.status.attendance.hours import ALWAYS, Hours
 
-from .job import MFU, Settings
-from .machines import GPUS, Machine
-from .needs import needs_of
+from . import KWH_PRICE, RENT_PRICE, speed
+from .alone import equal_tokens, seconds_alone
+from .dates import end_of_training
+from .gpus import GPUS
+from .job import Job
+from .machines import Machine
 from .prediction import Prediction
-from .worth import Worth
 
 HOST_WATTS = 100
 """The assumed power of the rest of a PC, for each of its GPUs. It is also drawn while the GPU waits."""
+RENTED = Machine(count=1, gpu=GPUS["h100"], gpus=1, up=math.inf, down=math.inf)
+CLEAR_FACTOR = 1.25
+"""Times or costs that differ by less are equal within the error of the calculation."""
+WORTH_SECONDS = 3600.0
+"""The least saving for which it pays to gather friends or to set up a rented machine."""
+MAX_PRICE = 1e6
+
+Choice = Literal["swarm", "alone", "rented"]
+
+
+@dataclass(frozen=True)
+class Prices:
+    """The dollars for a kWh, and for an hour of the rented card. Raises :class:`UsageError`."""
+
+    kwh: float = KWH_PRICE
+    rent: float = RENT_PRICE
+
+    def __post_init__(self) -> None:
+        for flag, price, example in (("--kwh-price", self.kwh, KWH_PRICE), ("--rent-price", self.rent, RENT_PRICE)):
+            if not 0 <= price <= MAX_PRICE:
+                raise UsageError(f"{flag}: expected a price from 0 to 1000000, such as {example:g}, found {price:g}")
+
+
+@dataclass(frozen=True)
+class Way:
+    """One way to the result. Its times include the hours in which it rests."""
+
+    name: str
+    seconds: float
+    shortest: float
+    """The time if its cards are as fast as they may be. It equals ``seconds`` if the user has given their speed."""
+    longest: float
+    kwh: float | None
+    """It is None for a rented card, and if the power of some GPU is unknown."""
+    cost: float | None
+
+    def is_clearly_faster(self, other: Way) -> bool:
+        return other.seconds >= max(CLEAR_FACTOR * self.seconds, self.seconds + WORTH_SECONDS)
+
+    def describe_time(self) -> str:
+        text = _duration(self.seconds)
+        shortest, longest = _duration(self.shortest), _duration(self.longest)
+        if shortest == longest:
+            return text
+        _, unit = longest.split()
+        return f"{text} ({shortest.removesuffix(f' {unit}')} to {longest})"
+
+    def to_json(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name != "name"}
 
 
 @dataclass(frozen=True)
 class Outlay:
-    """The cost of a run to its volunteers, beside that of renting.
+    """The three ways. One is None if the model does not fit its machine.
 
     Args:
-        kwh: The electricity of all nodes, or None if the power of some GPU is unknown.
-        h100_seconds: The time of one H100, or None if the model does not fit it.
-        has_same_loss: Whether that time is for the swarm's loss. Without a :class:`Worth`, it is for its tokens.
+        best: The fastest of the user's machines.
+        tokens: The tokens that one machine needs for the swarm's result.
+        has_same_loss: Whether that result is the swarm's loss. In fine-tuning, it is its tokens.
     """
 
-    kwh: float | None
-    h100_seconds: float | None
+    swarm: Way
+    alone: Way | None
+    rented: Way | None
+    best: Machine
+    tokens: int
     has_same_loss: bool
+    prices: Prices
 
     @classmethod
-    def of(cls, found: Prediction) -> Outlay | None:
-        """Return the outlay of a plan, or None if the run cannot finish."""
+    def of(
+        cls, found: Prediction, prices: Prices | None = None, hours: Hours = ALWAYS, spare: Sequence[Machine] = ()
+    ) -> Outlay | None:
+        """Return the outlay of a plan, or None if the run cannot finish.
+
+        The user's machines train only at ``hours``. ``spare`` are any that the plan leaves out.
+        """
         if not found.fits or math.isinf(found.finish):
             return None
-        worth = Worth.of(found)
-        tokens = found.job.tokens / worth.token_cost if worth else found.job.tokens
-        return cls(_kwh(found), _h100_seconds(found, tokens), has_same_loss=worth is not None)
+        job = found.job
+        prices = prices or Prices()
+        swarm = _at_home(several(job.nodes, "node"), job, found.finish, found.utilisation, found.uptime, prices, hours)
 
-    def describe(self) -> str:
-        electricity = "electricity unknown for an unlisted GPU"
-        if self.kwh is not None:
-            electricity = "under 0.1 kWh" if self.kwh < 0.1 else f"about {float(f'{self.kwh:.2g}'):,.12g} kWh"
-        if self.h100_seconds is None:
-            return f"{electricity}; the model does not fit one rented H100"
-        hours = self.h100_seconds / 3600  # Cards are rented by the hour, however long the run is.
-        time = f"{hours:,.0f} h" if hours >= 10 else format_duration(self.h100_seconds)
-        result = "reach the same loss" if self.has_same_loss else "train the same tokens"
-        return f"{electricity}; one rented H100 would {result} in about {time}"
+        times = {replace(machine, count=1): seconds_alone(found, machine) for machine in (*job.machines, *spare)}
+        best = min(times, key=lambda machine: times[machine])
+        alone = None
+        if math.isfinite(times[best]):
+            name = f"one {best.gpu.name}" if best.gpus == 1 else f"one node with {best.gpus} × {best.gpu.name}"
+            alone = _at_home(name, replace(job, machines=(best,)), times[best], 1.0, 1.0, prices, hours)
+        return cls(swarm, alone, _rented(found, prices), best, equal_tokens(found), not job.is_tuned, prices)
+
+    @property
+    def _at_home(self) -> Way:
+        """The better of the two ways that need only the user's machines."""
+        return self.swarm if self.alone is None or self.swarm.is_clearly_faster(self.alone) else self.alone
+
+    @property
+    def choice(self) -> Choice:
+        """The advice. Only the user can weigh time against money, so renting wins only if it costs no more."""
+        home = self._at_home
+        rented = self.rented
+        if rented is not None and rented.is_clearly_faster(home) and home.cost is not None:
+            assert rented.cost is not None
+            if rented.cost <= CLEAR_FACTOR * home.cost:
+                return "rented"
+        return "swarm" if home is self.swarm else "alone"
+
+    def verdict(self) -> str:
+        """Say what to do and why, and what renting would change."""
+        home = self._at_home
+        rented = self.rented
+        if self.choice == "rented":
+            assert rented is not None
+            assert rented.cost is not None
+            assert home.cost is not None
+            price = "less than" if rented.cost < home.cost else "about as much as"
+            faster = f"{_times(home.seconds / rented.seconds)} as fast as {home.name}"
+            return f"Rent a GPU: it is {faster}, and costs {price} the electricity."
+        if rented is None or not rented.is_clearly_faster(home):
+            return self.home_verdict()
+        assert rented.cost is not None
+        price = f"{_money(rented.cost)}" if home.cost is None else f"{_money(rented.cost - home.cost)} more"
+        return f"{self.home_verdict()} Renting saves {_duration(home.seconds - rented.seconds)} for {price}."
+
+    def home_verdict(self) -> str:
+        """Say whether the swarm is worth more than its best machine."""
+        swarm = self.swarm
+        alone = self.alone
+        if alone is None:
+            return "Ask your friends: the model fits none of these machines alone."
+        if self._at_home is swarm:
+            return (
+                f"Ask your friends: {swarm.name} are {_times(alone.seconds / swarm.seconds)} as fast as {alone.name}."
+            )
+        saved = alone.seconds - swarm.seconds
+        reason = f"a swarm would save only {_duration(saved)}" if saved > 0 else "a swarm would be no faster"
+        return f"Train on {alone.name} alone: {reason}."
+
+    def rows(self) -> list[tuple[str, str, str]]:
+        """Return a table with a heading, and with the time and the cost of each way."""
+        result = "For the same loss" if self.has_same_loss else "For the same tokens"
+        rows = [(result, "Time", "Cost (--kwh-price, --rent-price)")]
+        for title, way in (("together", self.swarm), ("alone", self.alone)):
+            if way is not None:
+                rows.append((f"  {way.name} {title}", way.describe_time(), self._describe_electricity(way)))
+        title = f"  one rented {RENTED.gpu.name}"
+        if self.rented is None:
+            return [*rows, (title, "the model does not fit", "")]
+        assert self.rented.cost is not None
+        cost = f"{_money(self.rented.cost)} at ${self.prices.rent:g} an hour"
+        return [*rows, (title, self.rented.describe_time(), cost)]
+
+    def _describe_electricity(self, way: Way) -> str:
+        if way.kwh is None or way.cost is None:
+            return "unknown for an unlisted GPU"
+        amount = "under 0.1" if way.kwh < 0.1 else _two_digits(way.kwh)
+        return f"{_money(way.cost)} for {amount} kWh at ${self.prices.kwh:g}"
 
     def to_json(self) -> dict[str, Any]:
-        return {"kwh": self.kwh, "h100_seconds": self.h100_seconds}
+        return {
+            "choice": self.choice,
+            "swarm": self.swarm.to_json(),
+            "alone": self.alone and self.alone.to_json() | {"gpu": self.best.gpu.name, "tokens": self.tokens},
+            "rented": self.rented and self.rented.to_json(),
+            "kwh": self.swarm.kwh,
+            "h100_seconds": self.rented and self.rented.seconds,
+        }
 
 
-def _kwh(found: Prediction) -> float | None:
+def _at_home(name: str, job: Job, seconds: float, busy: float, uptime: float, prices: Prices, hours: Hours) -> Way:
+    """Return the way of a job's machines, which run for ``uptime`` of so many seconds, and compute ``busy`` of that."""
+    is_speed_given = job.step_time or job.mfu or all(machine.gpu.is_measured for machine in job.machines)
+    factors = (1.0, 1.0, 1.0) if is_speed_given else (1.0, speed.FASTEST, speed.SLOWEST)
+    # Faster cards do not shorten the pauses.
+    likely, shortest, longest = (_elapsed(seconds * (1 - busy + busy / factor), hours) for factor in factors)
     watts = 0.0
-    for machine in found.job.machines:
+    for machine in job.machines:
         if machine.gpu.watts is None:
-            return None
-        watts += machine.count * machine.gpus * (found.utilisation * machine.gpu.watts + HOST_WATTS)
-    return watts / 1000 * found.uptime * found.finish / 3600
+            return Way(name, likely, shortest, longest, kwh=None, cost=None)
+        watts += machine.count * machine.gpus * (busy * machine.gpu.watts + HOST_WATTS)
+    kwh = watts / 1000 * uptime * seconds / 3600
+    return Way(name, likely, shortest, longest, kwh, kwh * prices.kwh)
 
 
-def _h100_seconds(found: Prediction, tokens: float) -> float | None:
-    """Return the time for so many tokens, with the batch of the whole swarm."""
-    rented = Machine(count=1, gpu=GPUS["h100"], gpus=1, up=math.inf, down=math.inf)
+def _rented(found: Prediction, prices: Prices) -> Way | None:
     # A speed that the user has given describes the volunteers' cards.
-    job = replace(found.job, machines=(rented,), step_time=None, mfu=MFU, is_mfu_fixed=False)
-    needs = needs_of(job, Settings(batch=found.settings.batch * found.replicas, inner_steps=1), rented)
-    return tokens / found.step_tokens * needs.step_seconds if needs.fits else None
+    seconds = seconds_alone(replace(found, job=replace(found.job, step_time=None, mfu=None)), RENTED)
+    if math.isinf(seconds):
+        return None
+    cost = seconds / 3600 * prices.rent
+    return Way(RENTED.gpu.name, seconds, seconds / speed.FASTEST, seconds / speed.SLOWEST, kwh=None, cost=cost)
+
+
+def _elapsed(training_seconds: float, hours: Hours) -> float:
+    """Return the time from now until machines that keep these hours have trained for so long."""
+    if hours == ALWAYS:
+        return training_seconds
+    now = time.time()
+    return end_of_training(training_seconds, hours, now) - now
+
+
+def _two_digits(value: float) -> str:
+    return f"{float(f'{value:.2g}'):,.12g}"
+
+
+def _duration(seconds: float) -> str:
+    """Format a time with no more digits than the calculation deserves."""
+    number, unit = format_duration(seconds).split()
+    return f"{_two_digits(float(number.replace(',', '')))} {unit}"
+
+
+def _times(factor: float) -> str:
+    return f"{_two_digits(factor)} times"
+
+
+def _money(dollars: float) -> str:
+    if 0 < dollars < 0.01:
+        return "under $0.01"
+    return f"${_two_digits(dollars)}" if dollars >= 10 else f"${dollars:.2f}"

@@ -1,6 +1,7 @@
 """The part of a plan that ``atoll plan`` and ``atoll host`` print without ``--verbose``."""
 
 import math
+import textwrap
 from dataclasses import dataclass
 
 from rich.table import Column, Table
@@ -50,15 +51,12 @@ def plan_lines(plan: Plan) -> list[str]:
     writes = disk_wear.describe(found, unless_below=NOTABLE_WRITES)
     if writes:
         rows["disk writes"] = writes
-    rows["time to finish"] = _time(plan)
-    if plan.waits or round(found.compute_share, 2) < 1:
-        rows["compute used"] = f"{found.compute_share:.0%} reaches the model"
+    if plan.outlay is None or plan.request.deadline or plan.end_with_hours:
+        rows["time to finish"] = _time(plan)
     if plan.waits:
-        reason = "the run is short either way" if found.job.is_unhurried else "the data is the limit"
-        rows["compute used"] += f"; {reason}, so the nodes wait for each average"
-    if worth := Worth.of(found, waits=plan.waits):
-        rows["worth"] = worth.describe()
-    rows |= report.comparison_rows(found)
+        rows["compute used"] = f"{found.compute_share:.0%}, because {report.WAITING}"
+    elif round(found.compute_share, 2) < 1:
+        rows["compute used"] = f"{found.compute_share:.0%} reaches the model"
     if plan.run_traffic is not None:
         rows["node traffic"] = plan.run_traffic.describe_volunteer()
     if plan.traffic is not None:
@@ -67,7 +65,17 @@ def plan_lines(plan: Plan) -> list[str]:
     if plan.audits is not None:
         rows["audits"] = plan.audits.describe()
     closing = "These figures are calculated. --verbose adds the settings and the assumptions."
-    return [*_table(rows), *_cautions(plan), closing]
+    return [*comparison_lines(plan), *_table(rows), *_cautions(plan), closing]
+
+
+def comparison_lines(plan: Plan) -> list[str]:
+    """Return what every report of ``atoll plan`` begins with: the advice, and the three ways that it chooses from."""
+    if plan.outlay is None:
+        return []
+    lines = textwrap.wrap(plan.outlay.verdict(), WIDTH)
+    if plan.alone_command is not None:
+        lines.append(f"    {plan.alone_command}")
+    return [*lines, *table_lines(Table.grid(padding=(0, 3)), plan.outlay.rows(), WIDTH)]
 
 
 def host_lines(plan: Plan, trial: Trial | None = None) -> list[str]:
@@ -80,14 +88,17 @@ def host_lines(plan: Plan, trial: Trial | None = None) -> list[str]:
     if trial is not None:
         warnings = [f"Warning: {note}." for note in report.warnings(trial.found, plan.remedy)]
         return [*_table({"plan": f"{_budget(plan)} on {trial.describe()}"}), *plan.cautions, *warnings]
-    is_assumed = plan.request.machines is None and {"gpu", "tflops"}.isdisjoint(plan.request.machine)
+    is_assumed = plan.request.machines is None and {"gpu", "tflops", "benchmark"}.isdisjoint(plan.request.machine)
     cards = _cards(plan.found) + (" (assumed)" if is_assumed else "")
     rows = {"plan": f"{_budget(plan)} on {cards}: {_time(plan)}"}
     if worth := Worth.of(plan.found, waits=plan.waits):
         rows["worth"] = worth.describe()
     if plan.traffic is not None:
         rows["node traffic"] = plan.traffic.describe_both()
-    return [*_table(rows), *_cautions(plan)]
+    lines = [*_table(rows), *_cautions(plan)]
+    if plan.outlay is not None and plan.outlay.choice == "alone":
+        lines.append(f"{plan.outlay.home_verdict()} `atoll plan` prints the command.")
+    return lines
 
 
 def _table(rows: dict[str, str]) -> list[str]:
@@ -130,9 +141,10 @@ def _cards(found: Prediction) -> str:
 
 def _nodes(found: Prediction) -> str:
     machine, *others = found.job.machines
+    opened = sum(kind.count for kind in found.job.machines if not kind.is_behind_nat)
+    ports = {0: "behind NAT", found.job.nodes: "with open ports"}.get(opened, f"{opened} of them with an open port")
     if others:
-        return _cards(found)
-    ports = "behind NAT" if machine.is_behind_nat else "with open ports"
+        return f"{_cards(found)}, with at least {format_rate(min(kind.up for kind in found.job.machines))} up, {ports}"
     return f"{_cards(found)}, {format_rate(machine.up)} up and {format_rate(machine.down)} down, {ports}"
 
 
@@ -170,7 +182,7 @@ def _cautions(plan: Plan) -> list[str]:
     if plan.traffic is not None and plan.traffic.monthly >= LARGE:
         lines.append("Check what the server's traffic costs. --server-traffic plans within a budget for a month.")
     lines += [f"Warning: {note}." for note in report.warnings(found, plan.remedy)]
-    return [*lines, *plan.short_run_lines()]
+    return lines
 
 
 def _slow_links(found: Prediction) -> list[str]:

@@ -5,6 +5,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +25,7 @@ from atoll.organiser.drafts.model_continued import earlier_rehearsal
 from atoll.organiser.drafts.new_draft import DraftFile, check_output, write_draft
 from atoll.organiser.drafts.scaling import DECAY_BY_DATE, TOKENS_PER_PARAMETER, TUNING_EPOCHS
 from atoll.organiser.drafts.summaries import Notes
-from atoll.organiser.drafts.tokenizer_choice import before_data, with_tokenizer
+from atoll.organiser.drafts.tokenizer_choice import before_data, with_stand_in, with_tokenizer
 from atoll.protocol.archive.quota import wanted_budget
 from atoll.protocol.base.errors import ResourceError, UsageError
 from atoll.protocol.base.rates import Caps
@@ -32,15 +33,29 @@ from atoll.protocol.base.units import format_count, human_bytes
 from atoll.protocol.libp2p.streams.rate_options import RELAY_RATE
 from atoll.protocol.status.attendance.hours import ALWAYS, Hours, read_hours
 
-from . import DEFAULT_NODES, DOWNTIME, MAX_TICKET_GROUP, RTT, disk_wear, flaws, given_settings, report, units
+from . import (
+    DEFAULT_NODES,
+    DOWNTIME,
+    KWH_PRICE,
+    MAX_TICKET_GROUP,
+    RENT_PRICE,
+    RTT,
+    disk_wear,
+    flaws,
+    given_settings,
+    report,
+    units,
+)
+from .alone_command import alone_command
 from .audits import AuditPlan, Observer, plan_audits
 from .budget import Budgets, date_lines, is_short_of_data
 from .corpus import Suggestion, assumed_cost, data_for, suggest
 from .dates import Deadline, end_of_training, format_date
 from .given_settings import PlannedData
-from .job import MFU, Job, Rehearsal
+from .job import Job, Rehearsal
 from .machines import FIELDS, Machine, make_machine, read_machines
 from .models import can_be_cut, planned_shape, resolved
+from .outlay import Outlay, Prices
 from .prediction import Prediction, predict
 from .saving import Saver, extra_loss
 from .search import fits_in, needs_four_bits
@@ -54,8 +69,6 @@ NOTABLE_COST = 0.0005
 """The least share of the loss that is named as the cost of a traffic budget."""
 FOUR_BITS = {"model.base_dtype": "nf4"}
 FOUR_BITS_NOTE = "frozen weights: in four bits (--base-dtype nf4), so that each card holds the whole model"
-JOINING_SECONDS = 600
-"""A run that is shorter ends before most invited volunteers have installed atoll and fetched the model."""
 
 
 @dataclass(frozen=True)
@@ -99,6 +112,7 @@ class PlanRequest:
     may_spare_helper: bool = True
     audit: bool | None = None
     observer: Observer | None = None
+    prices: Prices = field(default_factory=Prices)
 
     @classmethod
     def read(cls, arguments: Mapping[str, Any]) -> PlanRequest:
@@ -111,6 +125,7 @@ class PlanRequest:
             if isinstance(own.get(name), str):
                 own[name] = Path(own[name])
         check_length(**{name: values.get(name) for name in ("days", "until", "epochs", "tokens")})
+        own["prices"] = Prices(values.get("kwh_price", KWH_PRICE), values.get("rent_price", RENT_PRICE))
         own["hours"] = read_hours(values.get("expected_hours"))
         own["traffic_budget"] = TrafficBudget.read(values.get("volunteer_traffic"), values.get("server_traffic"))
         deadline = Deadline.read(values.get("days"), values.get("until"))
@@ -132,6 +147,8 @@ class PlanRequest:
             return self
         if expects_text and not self.has_data:
             draft, notes = before_data(self.draft, is_drafted=self.output is not None)
+        elif self.parameters is not None and self.has_data:
+            draft, notes = with_stand_in(self.draft)
         else:
             draft, notes = with_tokenizer(self.draft)
         return replace(self, draft=draft, tokenizer_notes=notes)
@@ -251,7 +268,7 @@ class Plan:
             node_traffic=self.run_traffic,
             audits=self.audits,
         )
-        return [*tokenizer.lines, *self.budget_lines, *text, *self._hours_lines(), *epochs, *self.short_run_lines()]
+        return [*tokenizer.lines, *self.budget_lines, *text, *self._hours_lines(), *epochs]
 
     @property
     def waits(self) -> bool:
@@ -279,16 +296,19 @@ class Plan:
             f"the run ends at about {format_date(self.end_with_hours)}."
         ]
 
-    def short_run_lines(self) -> list[str]:
-        """Point out a run that is too short to invite anybody."""
-        if self.epoch is None or not self.found.fits or self.found.finish >= JOINING_SECONDS:
-            return []
-        epochs = min(self.found.job.tokens / self.epoch.tokens, self.most_epochs)
-        where = "" if all(machine.gpu.name == "cpu" for machine in self.found.job.machines) else " on GPUs"
-        return [
-            f"This run is short{where}. To train it alone, give the same model and data to "
-            f"`atoll swarm --nodes 2 --epochs {epochs:.2g} --out run` (`--device cuda` for a GPU)."
-        ]
+    @cached_property
+    def outlay(self) -> Outlay | None:
+        """The comparison with one machine and with a rented card, or None if the run cannot finish."""
+        return Outlay.of(self.found, self.request.prices, self.request.hours, self.expected)
+
+    @property
+    def alone_command(self) -> str | None:
+        """The command that trains the model on one machine, if that is the advice."""
+        if self.outlay is None or self.outlay.choice == "swarm":
+            return None
+        job = self.found.job
+        epochs = None if self.epoch is None else min(job.tokens / self.epoch.tokens, self.most_epochs)
+        return alone_command(self.request.draft, job, self.outlay, epochs)
 
     def draft(self) -> Draft:
         """Return the settings of the planned run, for ``make_draft``."""
@@ -309,7 +329,7 @@ def plan_for_host(request: PlanRequest) -> Plan:
 
 def as_hosted(request: PlanRequest) -> PlanRequest:
     """Return the request with a server that relays and helps, and by default with nodes behind NAT."""
-    if request.relay_rate is None and request.machines is None:  # A rate implies NAT. Listed machines state their own.
+    if request.relay_rate is None:  # A rate implies NAT.
         request = replace(request, relay_rate=RELAY_RATE)
     return replace(request, server=request.server or Caps(is_helper=True))
 
@@ -612,8 +632,7 @@ def _job(request: PlanRequest, draft: Draft, shape: ModelShape, kinds: Sequence[
         is_pretrained=choice.model is not None or choice.lora is not None,
         is_tuned=request.is_tuned,
         data=DataCost() if has_own_data else assumed_cost(shape),
-        mfu=request.mfu or MFU,
-        is_mfu_fixed=bool(request.mfu),
+        mfu=request.mfu,
         rtt=units.read_seconds(request.rtt, "--rtt", may_be_zero=True),
         step_time=None if request.step_time is None else units.read_seconds(request.step_time, "--step-time"),
         mtbf=math.inf if request.mtbf is None else units.read_seconds(request.mtbf, "--mtbf"),

@@ -18,8 +18,7 @@ from . import disk_wear, flaws, relay_streams
 from .audits import AuditPlan
 from .job import Job
 from .machines import Machine
-from .needs import Needs, reachable_mfu
-from .outlay import Outlay
+from .needs import Needs
 from .prediction import Prediction, predict
 from .published import nearest_model
 from .search import TARGET, bottleneck, curve, needs_four_bits, utilisation_as_planned
@@ -29,8 +28,7 @@ from .worth import Worth
 
 REMEDY = "raise --tokens"
 """What mends a plan with :mod:`.flaws`, unless the caller knows better."""
-WAITING = "the data is the limit, so the nodes wait for each average instead of training through it"
-UNHURRIED = "the run is short either way, so the nodes wait for each average, which lowers the loss"
+WAITING = "the nodes wait for each average, which lowers the loss"
 BAR = 40
 """The width of a full bar in characters."""
 LEAST_DIFFERENCE = 0.005
@@ -58,20 +56,15 @@ def _useful(prediction: Prediction) -> int:
     return max(prediction.settings.max_group, prediction.replicas) * prediction.settings.stages
 
 
-def _describe_waiting(found: Prediction) -> str:
-    return UNHURRIED if found.job.is_unhurried else WAITING
-
-
 def to_json(found: Prediction, remedy: str = REMEDY, *, waits: bool = False) -> dict[str, Any]:
     """Return the report of ``atoll plan --json``. Sizes are in bytes, times in seconds and rates in bit/s."""
     job = found.job
     averaging = found.round
     worth = Worth.of(found, waits=waits)
-    outlay = Outlay.of(found)
     published = nearest_model(job)
     limit, explanation = bottleneck(found) or (None, None)
     if waits and found.fits and limit not in (None, "pipeline", "spare nodes"):
-        explanation = _describe_waiting(found)
+        explanation = WAITING
     settings = asdict(found.settings)
     if not has_density(found.settings.codec):
         del settings["density"]
@@ -102,7 +95,6 @@ def to_json(found: Prediction, remedy: str = REMEDY, *, waits: bool = False) -> 
         "relay_rate": 8 * job.relay if averaging.is_relayed and math.isfinite(job.relay) else None,
         "compute_share": round(found.compute_share, 4),
         "worth": worth and worth.to_json(),
-        "outlay": outlay and outlay.to_json(),
         "nearest_model": published and asdict(published),
         "useful_nodes": _useful(found),
         "helper_share": round(averaging.helped, 4),
@@ -123,7 +115,6 @@ def expected_json(found: Prediction, expected: Sequence[Machine]) -> dict[str, A
 
 
 def _machine_json(prediction: Prediction, index: int, sent: float) -> dict[str, Any]:
-    job = prediction.job
     kind = prediction.needs[index]
     return {
         "count": kind.machine.count,
@@ -143,7 +134,7 @@ def _machine_json(prediction: Prediction, index: int, sent: float) -> dict[str, 
         "repeated": round(kind.repeated, 4),
         "counted": round(kind.counted, 4),
         "batch": round(kind.size * prediction.settings.batch, 2),
-        "mfu": None if job.step_time else round(reachable_mfu(job, kind.machine.gpu), 4),
+        "mfu": kind.mfu and round(kind.mfu, 4),
         "nat": kind.machine.is_behind_nat,
         "slow": index in prediction.round.portions,
         "share": round(prediction.share(index), 4),
@@ -173,16 +164,12 @@ def _describe_optimizer(job: Job, rates: Mapping[str, float]) -> str:
     return words
 
 
-def _describe_speed(job: Job) -> str:
+def _describe_speed(found: Prediction) -> str:
     """Say which speed of the cards the plan assumes."""
-    if job.step_time:
+    if found.job.step_time:
         return "your --step-time"
-    shares = {machine.gpu.name: reachable_mfu(job, machine.gpu) for machine in job.machines}
-    bounded = ", ".join(f"{share:.0%} on {name}" for name, share in shares.items() if share < job.mfu)
-    limits = f", or what the memory bandwidth allows: {bounded}" if bounded else ""
-    if not job.is_mfu_fixed:
-        limits += ", and the host's time to launch each pass"
-    return f"{job.mfu:.0%} of the peak speed{limits} (see --mfu and --step-time)"
+    shares = dict.fromkeys(f"{kind.mfu:.0%} on {kind.machine.gpu.name}" for kind in found.needs)
+    return f"these shares of the peak speed: {', '.join(shares)} (see --benchmark and --mfu)"
 
 
 def _large_group(prediction: Prediction) -> list[str]:
@@ -280,12 +267,13 @@ def to_text(
     if worth := Worth.of(found, waits=waits):
         rows["worth"] = worth.describe()
         rows["learning cost"] = worth.describe_cost()
-    rows |= comparison_rows(found)
+    if published := nearest_model(job):
+        rows["nearest model"] = published.describe()
     if audits is not None:
         rows["audits"] = audits.describe()
     lines += ["", *(f"{name:<16}{text}" for name, text in rows.items()), ""]
     if waits:
-        lines.append(f"{_describe_waiting(found).capitalize()}.")
+        lines.append(f"{WAITING.capitalize()}.")
     else:
         lines += [*_chart(found), "", *bottleneck_lines(found)]
     if found.stretch * TARGET > 1:
@@ -293,17 +281,7 @@ def to_text(
     if traffic is not None and (advice := traffic.advice()):
         lines.append(advice)
     lines += [f"Warning: {note}." for note in warnings(found, remedy)]
-    return [*lines, f"These figures are calculated, and assume {_describe_speed(job)}."]
-
-
-def comparison_rows(found: Prediction) -> dict[str, str]:
-    """Return the rows that compare a run with renting a card, and with published models."""
-    rows = {}
-    if outlay := Outlay.of(found):
-        rows["outlay"] = outlay.describe()
-    if published := nearest_model(found.job):
-        rows["nearest model"] = published.describe()
-    return rows
+    return [*lines, f"These figures are calculated, and assume {_describe_speed(found)}."]
 
 
 def misfit_lines(found: Prediction) -> list[str]:

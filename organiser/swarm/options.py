@@ -48,6 +48,11 @@ class SwarmOptions:
         has_settings = self.draft.lr is not None or self.draft.values.keys() - {"budget.rounds"}
         return self.manifest is None and self.data is None and not has_settings
 
+    @property
+    def is_solo(self) -> bool:
+        """Whether one node trains for a given budget. That is no trial, so it gets the defaults of a hosted run."""
+        return self.nodes == 1 and self.manifest is None and self.draft.has_budget
+
     def local_data(self) -> list[tuple[str, str]]:
         """Return the options, with their values, that tell a node where the data is on this machine."""
         has_files = not all(path.startswith(SCHEME) for path in absolute(self.data))

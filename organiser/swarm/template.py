@@ -25,6 +25,8 @@ from atoll.organiser.drafts.model_turns import new_run
 from atoll.organiser.drafts.recipe import recipe
 from atoll.organiser.drafts.scaling import is_pretraining
 from atoll.organiser.drafts.stage_drafts import untying_notice
+from atoll.organiser.drafts.summaries import Notes
+from atoll.organiser.drafts.tokenizer_choice import with_tokenizer
 from atoll.organiser.drafts.unused_settings import unused_settings, warn
 from atoll.protocol.base.errors import ManifestError, UsageError
 from atoll.protocol.rules.manifest import Manifest
@@ -73,10 +75,7 @@ def template(options: SwarmOptions) -> Manifest:
         raise UsageError(f"round.quorum exceeds the {lanes} that --nodes {options.nodes} can reach; start more nodes")
     if data_paths(draft) == ["private"] or draft.values.get("access.admit", "open") != "open":
         raise UsageError("a local swarm admits any node and shares its data; leave out access.admit or data.source")
-    draft, context_notes = with_fitted_context(draft)
-    for line in context_notes.lines:
-        print(line, file=sys.stderr)
-    draft = with_continued(draft)
+    draft = with_continued(_fitted_to_data(options))
     table = model_table(draft)
     if not table.keys() & {"preset", "source"} and stages > PRESETS[DEFAULT_PRESET]["layers"]:
         table.setdefault("layers", stages)  # The demo model has too few layers to cut.
@@ -106,7 +105,7 @@ def template(options: SwarmOptions) -> Manifest:
         print(line, file=sys.stderr)
     warn(data_notes.warnings)
     tokens = token_budget(manifest, options)
-    if examples is not None and tokens is not None:
+    if (examples is not None or options.is_solo) and tokens is not None:
         manifest = _with_recipe(manifest, draft, tokens, lanes)
     budgeted = manifest if tokens is None else _with_budget(manifest, draft, tokens, lanes)
     check_kept(draft, budgeted, trial=options.rounds is None)
@@ -116,6 +115,16 @@ def template(options: SwarmOptions) -> Manifest:
         warn(fine_tuning.manifest_notes(budgeted, survey).warnings)
         warn(fine_tuning.padding_warnings(draft.tokens, survey.fill(DataConfig.from_table(manifest.data).weights)))
     return manifest
+
+
+def _fitted_to_data(options: SwarmOptions) -> Draft:
+    """Return the draft with the context that suits its data, and for a single node with the tokenizer too."""
+    draft, notes = with_tokenizer(options.draft) if options.is_solo else (options.draft, Notes())
+    warn(notes.warnings)
+    draft, context_notes = with_fitted_context(draft)
+    for line in (*notes.lines, *context_notes.lines):
+        print(line, file=sys.stderr)
+    return draft
 
 
 def _with_recipe(manifest: Manifest, draft: Draft, tokens: int, lanes: int) -> Manifest:
@@ -172,7 +181,7 @@ def fitted(manifest: Manifest, options: SwarmOptions, costs: Costs, cores: int) 
     lanes = lanes_of(options.nodes, manifest.stages.count)
     draft = options.draft
     is_tied = any(f"round.{name}" in draft.values for name in ("inner_steps", *_TIED_TO_LENGTH))
-    if options.has_own_model and not is_tied:
+    if options.has_own_model and not is_tied and not options.is_solo:
         step = costs.step * max(lanes / cores, 1.0)
         steps = max(int(ROUND_SECONDS / step), MIN_INNER_STEPS)
         manifest = with_inner_steps(manifest, min(steps, manifest.round.inner_steps))

@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from atoll.node.lookup.survey import Survey
-from atoll.organiser.planning.machines import Gpu, Machine
+from atoll.organiser.planning.gpus import Gpu
+from atoll.organiser.planning.machines import Machine
 from atoll.organiser.planning.units import RATES
 from atoll.protocol.rules.cost import Link, completed
 from atoll.protocol.status.compute.volunteers import Volunteer, without_extremes

@@ -8,7 +8,8 @@ from itertools import takewhile
 from typing import Any
 
 from atoll.organiser.drafts.new_draft import make_draft
-from atoll.organiser.planning.machines import GPUS, Machine
+from atoll.organiser.planning.gpus import GPUS
+from atoll.organiser.planning.machines import Machine
 from atoll.organiser.planning.needs import needs_of
 from atoll.organiser.planning.planner import Plan, PlanRequest, plan_for_host
 from atoll.protocol.base.rates import Caps
@@ -100,6 +101,7 @@ def with_slow_third(cards: tuple[Card, ...], factor: float = 10) -> tuple[Card, 
 
 TWELVE = _mixed(12)
 FRIENDS = tuple(replace(card, gpu="rtx4060ti") if card.gpu == "rtx4070" else card for card in _mixed(10))
+FIVE = tuple(map(Card, ["rtx3060", "rtx3060", "rtx4070", "rtx4070", "rtx4090"]))
 PRETRAINING = {"preset": "150m"}
 QLORA = {"parameters": 8_000_000_000, "lora": 16, "base_dtype": "nf4", "tokens": 300_000_000}
 SCENARIOS = {
@@ -108,6 +110,7 @@ SCENARIOS = {
         "the same plan, but a third of the links are ten times slower", PRETRAINING, TWELVE, with_slow_third(TWELVE)
     ),
     "qlora": Scenario("QLoRA of 8B among ten friends with tickets", QLORA, FRIENDS, FRIENDS, has_tickets=True),
+    "five-cards": Scenario("400m on five unequal cards", {"preset": "400m", "tokens": 11_000_000_000}, FIVE, FIVE),
     "ordinary": Scenario(
         "150m on ten to twelve mixed cards that come and go, with a third of slow links if the seed is odd",
         PRETRAINING,

@@ -106,6 +106,7 @@ TINY = {
     "plan churn": ("--seeds 1", "bench.CHURN = bench.CHURN[:1]"),
     "plan links": ("--seconds 25", "bench.LINKS = bench.LINKS[1:2]"),
     "plan optimizer": ("--presets demo", ""),
+    "plan speeds": ("", ""),
     "plan traffic": ("--presets demo", ""),
     "probes strength": ("--preset demo --layers 1 --looks 1", "bench.STEPS = bench.WARM_STEPS = 2"),
     "probes time": ("--preset demo --rows 1", ""),

@@ -10,6 +10,7 @@ from atoll.__main__ import run
 
 ROOT = Path(__file__).parents[3]
 HOME = "--up 20Mbit --down 100Mbit --days 14"
+FIVE_CARDS = "--parameters 8B --lora 16 --tokens 63M --machines examples/five_cards.toml"
 TWELVE_CARDS = "--preset 150m --nodes 12 --gpu rtx3060"
 
 
@@ -95,6 +96,22 @@ def test_the_traffic_of_a_plan(plan):
 
 
 @pytest.mark.slow
+def test_the_alternatives_to_a_swarm(capsys, monkeypatch):
+    monkeypatch.chdir(ROOT)
+    for options, shown in rows_with_options(section("docs/alternatives.md", "Friends, your own card or a rented one")):
+        assert shown == compared(options, capsys), options
+    together, alone, rented = (cell.partition(",")[0] for cell in compared(FIVE_CARDS, capsys))
+    assert f"{together}. Their RTX 4090 alone takes {alone}, and an H100 {rented}." in page("README.md")
+
+
+def compared(options, capsys):
+    """Return the time and the cost of each way in a plan's comparison."""
+    assert run(["plan", *options.split()]) == 0
+    ways = re.findall(r"(?m)^  \w.*?  +(\S+ \w+) \(.*?\) +((?:under )?\$\S+)", capsys.readouterr().out)
+    return [", ".join(way) for way in ways]
+
+
+@pytest.mark.slow
 def test_what_a_node_writes(plan):
     for options, shown in rows_with_options(section("docs/reference/memory.md", "Disk writes")):
         writes = plan(f"{options} --days 14")["disk_writes"]
@@ -118,7 +135,6 @@ def test_the_example_of_the_readme_and_the_hosting_guide(plan):
     readme, guide = (" ".join(page(name).split()) for name in ("README.md", "docs/host.md"))
     volunteer, server = monthly_traffic(found)
     assert f"{volunteer} a month each, and their server sends {server}" in readme
-    assert f"12 cards learn about as much as {found['worth']['equal_cards']:.0f} in one machine" in guide
     parameters = found["parameters"]
     assert (
         f"{16 * parameters / 1e9 + 1:.1f} GB for the {parameters / 1e6:.0f}M parameters of the `150m` preset" in guide

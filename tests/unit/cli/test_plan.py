@@ -71,7 +71,7 @@ def test_fast_links_cost_no_loss_and_slow_ones_are_named(plan):
 def test_failures_lower_the_goodput_but_not_the_utilisation(plan):
     calm, rough = plan(HOME), plan(f"{HOME} --mtbf 1h --downtime 1h")
     assert calm["goodput"] == calm["utilisation"] == rough["utilisation"]
-    assert 0.45 < rough["goodput"] < 0.5
+    assert 0.42 < rough["goodput"] < 0.5
     assert rough["seconds_to_finish"] > 2 * calm["seconds_to_finish"]
 
 
@@ -121,7 +121,7 @@ def test_the_largest_stage_sets_the_pace(plan):
 
 @pytest.mark.slow
 def test_stages_fill_whole_boxes_of_any_mix(plan, tmp_path):
-    line = "--parameters 107B --layers 78 --width 8192 --gpu a800 --up 1Gbit --rtt 2ms"
+    line = "--parameters 107B --layers 78 --width 8192 --gpu a800 --mfu 0.35 --up 1Gbit --rtt 2ms"
     found = plan(f"{line} --nodes 20 --gpus 8")
     assert (found["settings"]["stages"], found["settings"]["overlap"]) == (40, 0)
     assert found["utilisation"] >= 0.9
@@ -162,7 +162,7 @@ def test_a_mixture_computes_only_the_experts_that_a_token_meets(plan, tmp_path):
     def step(**more):
         config = {"hidden_size": 1024, "num_hidden_layers": 8, "rms_norm_eps": 1e-5} | more
         (tmp_path / "config.json").write_text(json.dumps(config))
-        return plan(f"--model . --tokens 1B --gpu b200 --up 1Gbit {PLAIN}")["machines"][0]["step_seconds"]
+        return plan(f"--model . --tokens 1B --gpu b200 --mfu 0.5 --up 1Gbit {PLAIN}")["machines"][0]["step_seconds"]
 
     mixture = step(intermediate_size=1024, num_local_experts=16, num_experts_per_tok=2)
     assert mixture == pytest.approx(step(intermediate_size=2048))
@@ -215,6 +215,21 @@ def test_nodes_behind_nat_share_the_cap_of_the_relay(plan, tmp_path):
     assert run(["plan", *line.split(), "--machines", "m.toml"]) == 2
 
 
+def test_listed_machines_are_behind_nat_unless_they_or_the_options_say_otherwise(plan, tmp_path):
+    (tmp_path / "m.toml").write_text("[[machine]]\ncount = 3\n[[machine]]\nnat = false\n")
+    line = f"--preset 10m --machines m.toml {ROBUST}"
+    assert (plan(line)["open_ports"], plan(f"{line} --open-ports")["open_ports"]) == (1, 4)
+
+
+@pytest.mark.slow
+def test_a_model_of_only_a_size_counts_subwords(plan, tmp_path, monkeypatch, small_corpus):
+    tiny_models.write_model(tmp_path / "model")
+    monkeypatch.setattr("atoll.organiser.drafts.tokenizer_choice._local_copy", lambda: tmp_path / "model")
+    line = f"--parameters 8B --lora 16 --context 64 --epochs 1 --data {small_corpus}"
+    assert plan(line)["tokens"] == plan(f"{line} --tokenizer model")["tokens"]
+    assert plan(line)["tokens"] != plan(f"{line} --tokenizer bytes")["tokens"]
+
+
 def test_a_relayed_share_needs_machines_behind_nat(capsys):
     assert run(["plan", *HOME.split(), "--relayed", "0.3"]) == 2
     assert "no machine is behind NAT" in capsys.readouterr().err
@@ -225,7 +240,7 @@ def test_unequal_machines_add_up_and_the_slowest_link_sets_the_round(plan, tmp_p
     (tmp_path / "m.toml").write_text(
         '\ufeff[[machine]]\ncount = 2\ngpu = "NVIDIA H100"\nup = "1Gbit"\n[[machine]]\ncount = 3\ngpu = "RTX 3060"\n'
     )
-    found = plan(f"--preset 150m --machines m.toml --up 80Mbit {PLAIN}")
+    found = plan(f"--preset 150m --machines m.toml --up 80Mbit --open-ports {PLAIN}")
     fast, slow = found["machines"]
     assert (found["nodes"], fast["gpu"], slow["gpu"], slow["up"]) == (5, "h100", "rtx3060", 80e6)
     assert fast["bytes_sent_per_round"] > slow["bytes_sent_per_round"] >= 4 * found["parameters"]
@@ -234,7 +249,7 @@ def test_unequal_machines_add_up_and_the_slowest_link_sets_the_round(plan, tmp_p
 
 def test_without_a_divided_batch_a_fast_node_counts_only_within_the_allowance(plan, tmp_path):
     (tmp_path / "m.toml").write_text("[[machine]]\ntflops = 400\n[[machine]]\ncount = 2\ntflops = 100\n")
-    line = f"--preset 150m --machines m.toml --up 10Gbit {ROBUST} --set round.nodes=0 --tokenizer bytes"
+    line = f"--preset 150m --machines m.toml --up 10Gbit --open-ports {ROBUST} --set round.nodes=0 --tokenizer bytes"
     line += " --inner-steps 200"  # The averaging and its checks then take a negligible share of a round.
     limited, trusted = plan(line), plan(f"{line} --set round.allowance=4")
     assert [kind["counted"] for kind in limited["machines"]] == [0.25, 1]
@@ -299,6 +314,9 @@ def test_fine_tuning_is_planned_for_three_epochs_as_it_is_hosted(plan, tmp_path,
         ("--preset 10m --up 1Gbit --gpu rtx3095", ["--gpu", "rtx3090"]),
         ("--preset 10m --up 1Gbit --mtbf 3", ["--mtbf", "min, h"]),
         ("--preset 10m --up 1Gbit --mfu nan", ["--mfu"]),
+        ("--preset 10m --kwh-price nan", ["--kwh-price", "0.15"]),
+        ("--preset 10m --rent-price -1", ["--rent-price"]),
+        ("--preset 10m --benchmark absent.json", ["--benchmark", "no file"]),
         ("--preset 10m --up 1Gbit --tokens 5", ["--tokens", "the nearest is 2,048"]),
         ("--preset 10m --up 1Gbit --stages 9", ["--stages", "the nearest is 4"]),
         ("--preset 10m --up 1Gbit -H 5 --overlap 6", ["--overlap", "the nearest is 5"]),
@@ -413,7 +431,7 @@ def test_the_wsd_schedule_is_flat_until_its_last_fifth(new):
 @pytest.mark.slow
 def test_fast_cards_make_an_open_run_faster(plan, tmp_path):
     kinds = '[[machine]]\ncount = 8\ngpu = "rtx3060"\n[[machine]]\ncount = 4\ngpu = "{}"\n'
-    line = "--preset 150m --tokenizer bytes --tokens 3B --up 100Mbit --down 500Mbit"
+    line = "--preset 150m --tokenizer bytes --tokens 3B --up 100Mbit --down 500Mbit --open-ports"
     found = {}
     for card in ("rtx3060", "rtx4090", "h100"):
         (tmp_path / "machines.toml").write_text(kinds.format(card))
@@ -421,7 +439,7 @@ def test_fast_cards_make_an_open_run_faster(plan, tmp_path):
     assert found["rtx4090"]["tokens_per_second"] > 2 * found["rtx3060"]["tokens_per_second"]
     slow, fast = found["rtx4090"]["machines"]
     assert slow["step_seconds"] == pytest.approx(fast["step_seconds"])
-    assert found["h100"]["compute_share"] < 0.3 < 0.9 < found["rtx4090"]["compute_share"]
+    assert found["h100"]["compute_share"] < 0.35 < 0.9 < found["rtx4090"]["compute_share"]
     assert "--speed" in found["h100"]["warnings"][0]
 
 

@@ -16,7 +16,7 @@ from atoll.organiser.drafts.draft import Draft
 from atoll.organiser.drafts.from_flags import read_flags
 from atoll.organiser.drafts.manifest_draft import read_draft
 from atoll.organiser.planning.audits import Observer, plan_audits
-from atoll.organiser.planning.machines import GPUS
+from atoll.organiser.planning.gpus import GPUS
 from atoll.organiser.planning.planner import PlanRequest, plan_for_host
 from atoll.protocol.base.errors import UsageError
 from atoll.protocol.rules.manifest import Manifest

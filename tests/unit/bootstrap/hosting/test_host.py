@@ -249,7 +249,9 @@ def test_host_and_doctor_take_the_options_of_the_commands_that_they_stand_for():
     assert flags("node") <= flags("doctor")
     made_up = {"--parameters", "--params", "--layers", "--width"}
     of_live_runs = {"--timeout", "--keep", "--attendance"}
-    assert flags("plan") - flags("host") == {"--output", "-o", "--force", "--helper-rate", *of_live_runs, *made_up}
+    prices = {"--kwh-price", "--rent-price"}
+    only_planned = {"--output", "-o", "--force", "--helper-rate"}
+    assert flags("plan") - flags("host") == only_planned | of_live_runs | made_up | prices
     assert flags("bootstrap") - flags("host") == {"--archive", "--relay", "--share-data"}
     assert len(flags("host")) == sum(len(one.opts) for one in COMMANDS["host"].params), "two options share a flag"
 

@@ -21,7 +21,8 @@ from atoll.organiser.drafts.from_flags import read_flags
 from atoll.organiser.drafts.manifest_draft import read_draft
 from atoll.organiser.drafts.new_draft import make_draft
 from atoll.organiser.drafts.tokenizer_choice import VOCABULARY, with_tokenizer
-from atoll.organiser.planning.machines import GPUS, Machine
+from atoll.organiser.planning.gpus import GPUS
+from atoll.organiser.planning.machines import Machine
 from atoll.organiser.planning.planner import PlanRequest, plan_for_host
 from atoll.protocol.membership.names import read_names
 from atoll.protocol.rules.manifest import Manifest

@@ -149,7 +149,7 @@ def test_a_small_fine_tune_fits_a_screen_and_gets_no_useless_advice(say):
     printed = say(f"plan {options} --json")
     assert "loading transformers" in printed
     fields, _ = json.JSONDecoder().raw_decode(printed)
-    assert fields["explanation"].startswith("the data is the limit")
+    assert fields["explanation"].startswith("the nodes wait for each average")
 
 
 @pytest.mark.slow

@@ -5,7 +5,7 @@ import torch
 
 from atoll.bootstrap.hosting import trial_time
 from atoll.organiser.planning import overview
-from atoll.organiser.planning.machines import GPUS
+from atoll.organiser.planning.gpus import GPUS
 from atoll.organiser.planning.planner import PlanRequest, plan_for_host
 
 FIXED = {"batch": 8, "inner_steps": 40, "codec": "int8", "fragments": 1, "overlap": 0, "optimizer": "adamw"}

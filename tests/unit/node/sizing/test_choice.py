@@ -23,8 +23,9 @@ from atoll.node.training import fitting
 from atoll.node.training.options import DeviceOptions
 from atoll.node.training.options import Gpu as Card
 from atoll.organiser.planning import prediction
+from atoll.organiser.planning.gpus import GPUS, Gpu
 from atoll.organiser.planning.job import Job, Settings
-from atoll.organiser.planning.machines import GPUS, Gpu, Machine
+from atoll.organiser.planning.machines import Machine
 from atoll.organiser.planning.report import warnings
 from atoll.protocol.base.errors import ResourceError
 from tests.support.manifests import new_manifest

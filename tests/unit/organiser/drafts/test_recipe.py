@@ -41,7 +41,7 @@ def plan_chats(monkeypatch):
             return given_settings.PlannedData(shape, Epoch(sequences * 1024), Examples(count, sequences, length, 1024))
 
         monkeypatch.setattr(given_settings, "with_data", counted)
-        usual = {"parameters": 135_000_000, "lora": 8, "context": 1024, "data": ["chats.jsonl"]}
+        usual = {"parameters": 135_000_000, "lora": 8, "context": 1024, "data": ["chats.jsonl"], "tokenizer": "bytes"}
         return plan_for_host(PlanRequest.read(usual | arguments))
 
     return plan
@@ -71,10 +71,28 @@ def test_a_grid_of_plans_has_enough_steps_and_averages_and_no_warning(plan_chats
 def test_a_short_run_waits_for_all_its_averages_and_names_one_machine(plan_chats, length):
     plan = plan_chats(1500, 44, **length)
     settings = plan.found.settings
-    assert (settings.codec, settings.overlap, settings.batch, settings.inner_steps) == ("int8", 0, 2, 10)
+    assert (settings.overlap, settings.batch) == (0, 2)
+    if length:  # Before a date, time costs nothing.
+        assert (settings.codec, settings.inner_steps) == ("int8", 10)
     assert "data would help" not in "".join(plan.lines())
-    assert "atoll swarm" in plan_chats(200, 44, **length).lines()[-1]
-    assert "atoll swarm" not in plan_chats(1_000_000, 500, **length).lines()[-1]
+    assert plan_chats(200, 44, **length).alone_command.startswith("atoll swarm --nodes 1 --device cuda")
+    assert plan_chats(1_000_000, 500, **length).outlay.choice != "alone"
+
+
+@pytest.mark.slow_after(1)
+def test_fast_cards_with_little_data_get_so_few_rounds_that_they_beat_one_of_them(plan_chats):
+    plan = plan_chats(3000, 500, parameters=600_000_000, lora=16, nodes=5, gpu="rtx4090")
+    assert plan.found.finish < plan.outlay.alone.seconds
+    assert 10 <= plan.found.actual_rounds < 90
+
+
+@pytest.mark.slow
+def test_five_unequal_cards_fine_tune_nearly_twice_as_fast_as_the_best(plan_chats, tmp_path):
+    gpus = ["rtx3060", "rtx3060", "rtx4070", "rtx4070", "rtx4090"]
+    (tmp_path / "five.toml").write_text("".join(f'[[machine]]\ngpu = "{gpu}"\n' for gpu in gpus))
+    outlay = plan_chats(50_000, 500, parameters=8 * 10**9, lora=16, machines=tmp_path / "five.toml").outlay
+    assert (outlay.choice, outlay.best.gpu.name) == ("swarm", "rtx4090")
+    assert 1.6 < outlay.alone.seconds / outlay.swarm.seconds < 2.1
 
 
 @pytest.mark.slow
@@ -82,7 +100,19 @@ def test_the_json_of_a_small_run_keeps_every_kind_of_machine(capsys, plan_chats,
     plan_chats(50, 44)
     gpus = ["rtx3090", "rtx4090", "rtx3060"]
     (tmp_path / "machines.toml").write_text("".join(f'[[machine]]\ngpu = "{gpu}"\n' for gpu in gpus))
-    options = ["--parameters", "135M", "--lora", "8", "--context", "1024", "--data", "chats.jsonl", "--json"]
+    options = [
+        "--parameters",
+        "135M",
+        "--tokenizer",
+        "bytes",
+        "--lora",
+        "8",
+        "--context",
+        "1024",
+        "--data",
+        "chats.jsonl",
+        "--json",
+    ]
     assert run(["plan", *options, "--epochs", "3", "--machines", str(tmp_path / "machines.toml")]) == 0
     result = json.loads(capsys.readouterr().out)
     assert (result["nodes"], result["expected_nodes"]) == (2, 3)
@@ -91,8 +121,19 @@ def test_the_json_of_a_small_run_keeps_every_kind_of_machine(capsys, plan_chats,
 
 
 def test_a_small_run_for_all_nodes_warns_of_its_few_steps(capsys, plan_chats):
-    assert "--set round.nodes=32 plans for all" in plan_chats(200, 44, nodes=32).lines()[1]
-    options = ["--parameters", "135M", "--lora", "8", "--context", "1024", "--data", "chats.jsonl"]
+    assert "--set round.nodes=32 plans for all" in "".join(plan_chats(200, 44, nodes=32).lines())
+    options = [
+        "--parameters",
+        "135M",
+        "--tokenizer",
+        "bytes",
+        "--lora",
+        "8",
+        "--context",
+        "1024",
+        "--data",
+        "chats.jsonl",
+    ]
     assert run(["plan", *options, "--nodes", "32", "--set", "round.nodes=32", "--epochs", "3"]) == 0
     assert "only 19 steps of 32 examples" in capsys.readouterr().err
 
@@ -100,7 +141,8 @@ def test_a_small_run_for_all_nodes_warns_of_its_few_steps(capsys, plan_chats):
 @pytest.mark.slow
 def test_waiting_keeps_the_date_and_given_settings(plan_chats):
     slow = {"lora": 256, "up": "1Mbit"}
-    assert plan_chats(1500, 44, **slow).found.finish > 1800 >= plan_chats(1500, 44, **slow, days=1 / 48).found.finish
+    assert plan_chats(1500, 44, **slow, days=1).found.finish > 1800
+    assert plan_chats(1500, 44, **slow, days=1 / 48).found.finish <= 1800
     plan = plan_chats(1500, 44, overlap=2, lr=0.005)
     assert (plan.found.settings.overlap, plan.learning_rates) == (2, {"adamw_lr": 0.005})
 

@@ -57,9 +57,9 @@ def test_the_recommended_preset_grows_with_the_time_and_shrinks_with_the_links()
         candidate = recommend(PlanRequest.read({"nodes": 8, "gpu": "rtx3090"} | options)).candidates[0]
         return candidate.found.job.shape.trained
 
-    usual = best(days=3)
-    assert best(days=0.1) < usual < best(days=60)
-    assert best(days=3, up="200kbit", down="200kbit") < usual
+    usual = best(days=1.5)
+    assert best(days=0.05) < usual < best(days=60)
+    assert best(days=1.5, up="200kbit", down="200kbit") < usual
     assert recommend(PlanRequest.read({"days": 3, "preset": "10m"})) is None
 
 

@@ -19,7 +19,7 @@ from tests.support.manifests import new_manifest
 SHAPE = ModelShape.from_parameters(100_000_000)
 N = SHAPE.trained
 SMALL_CARDS = {"preset": "150m", "nodes": 12, "days": 14, "gpu": "rtx3060"}
-FAST_CARDS = {"preset": "150m", "nodes": 12, "days": 14}
+FAST_CARDS = {"preset": "150m", "nodes": 12, "days": 14, "gpu": "rtx4070"}
 BILLION = {"preset": "1b", "nodes": 30, "days": 14, "gpu": "rtx4090"}
 
 

@@ -8,12 +8,14 @@ import pytest
 from atoll.__main__ import run
 from atoll.node.sizing.shape import ModelShape
 from atoll.organiser.planning import corpus
+from atoll.organiser.planning.gpus import GPUS
 from atoll.organiser.planning.job import Job, Settings
-from atoll.organiser.planning.machines import FIELDS, GPUS, make_machine
-from atoll.organiser.planning.outlay import Outlay
+from atoll.organiser.planning.machines import FIELDS, make_machine
+from atoll.organiser.planning.outlay import Outlay, Prices
 from atoll.organiser.planning.prediction import predict
 from atoll.organiser.planning.published import nearest_model
 from atoll.organiser.planning.worth import Worth
+from atoll.protocol.status.attendance.hours import read_hours
 
 BYTES = ModelShape.from_preset("150m")
 SUBWORDS = replace(BYTES, vocab=49_152)
@@ -30,29 +32,31 @@ def predicted(*machines, batch=32, shape=BYTES, **job):
 def test_electricity_counts_every_card_and_its_pc():
     found = predicted(machine(count=3, gpu="rtx3060", up="10Gbit"), machine(gpu="rtx4090", gpus=2, up="10Gbit"))
     watts = found.utilisation * (3 * 170 + 2 * 450) + 5 * 100
-    assert Outlay.of(found).kwh == pytest.approx(watts * found.finish / 3.6e6)
+    assert Outlay.of(found).swarm.kwh == pytest.approx(watts * found.finish / 3.6e6)
     assert all(gpu.watts for gpu in GPUS.values())
 
 
 def test_an_unlisted_card_gets_no_invented_electricity():
     outlay = Outlay.of(predicted(machine(count=2, tflops=50)))
-    assert outlay.kwh is None
-    assert outlay.describe().startswith("electricity unknown")
+    assert outlay.swarm.kwh is outlay.swarm.cost is None
+    assert outlay.rows()[1][2].startswith("unknown")
+    assert outlay.choice != "rented"
 
 
 def test_the_rented_card_takes_as_long_as_its_own_plan_for_the_tokens_that_give_the_same_loss():
     swarm = predicted(machine(count=4), batch=8)
     alone = predicted(machine(gpu="h100", up="10Gbit"), batch=32)
     computing = alone.finish * alone.utilisation
-    assert Outlay.of(swarm).h100_seconds == pytest.approx(computing / Worth.of(swarm).token_cost, rel=0.01)
-    assert "would reach the same loss" in Outlay.of(swarm).describe()
+    assert Outlay.of(swarm).rented.seconds == pytest.approx(computing / Worth.of(swarm).token_cost, rel=0.01)
+    assert Outlay.of(swarm).rows()[0][0] == "For the same loss"
 
 
-@pytest.mark.parametrize("speed", [{"step_time": 50.0}, {"mfu": 0.01, "is_mfu_fixed": True}])
+@pytest.mark.parametrize("speed", [{"step_time": 50.0}, {"mfu": 0.01}])
 def test_the_speed_of_the_volunteers_is_not_that_of_the_rented_card(speed):
     usual, slow = (Outlay.of(predicted(machine(count=4), is_tuned=True, **job)) for job in ({}, speed))
-    assert slow.h100_seconds == usual.h100_seconds
-    assert "would train the same tokens" in slow.describe()
+    assert slow.rented == usual.rented
+    assert slow.alone.shortest == slow.alone.seconds > 5 * usual.alone.seconds
+    assert slow.rows()[0][0] == "For the same tokens"
 
 
 @pytest.mark.parametrize(
@@ -88,7 +92,49 @@ def test_the_text_and_the_json_agree(capsys):
     assert report["suggested_data"]["epochs"] == pytest.approx(100 / 57, rel=0.01)
     assert run(words) == 0
     said = " ".join(capsys.readouterr().out.split())
-    assert f"about {round(report['outlay']['kwh'], -1):.0f} kWh" in said
-    assert f"the same loss in about {report['outlay']['h100_seconds'] / 3600:.0f} h" in said
-    assert f"nearest model {report['nearest_model']['name']} (" in said
+    assert said.startswith({"swarm": "Ask your", "alone": "Train on", "rented": "Rent a"}[report["outlay"]["choice"]])
+    assert f"for {round(report['outlay']['kwh'], -1):.0f} kWh" in said
+    assert f"one rented h100 {report['outlay']['h100_seconds'] / 3600:.0f} h" in said
     assert "audits the server checks the nodes' work every " in said
+    assert run([*words, "--verbose"]) == 0
+    full = " ".join(capsys.readouterr().out.split())
+    assert full.startswith(said.partition(" model ")[0])
+    assert f"nearest model {report['nearest_model']['name']} (" in full
+
+
+def test_the_best_card_alone_takes_as_long_as_its_own_plan():
+    swarm = predicted(machine(count=3, gpu="rtx3060"), machine(gpu="rtx4090"), batch=8, is_tuned=True)
+    alone = predicted(machine(gpu="rtx4090"), batch=32, is_tuned=True)
+    outlay = Outlay.of(swarm)
+    assert outlay.alone.name == "one rtx4090"
+    assert outlay.alone.seconds == pytest.approx(alone.finish * alone.utilisation, rel=0.01)
+    assert outlay.alone.shortest < outlay.alone.seconds < outlay.alone.longest
+
+
+@pytest.mark.parametrize(
+    ("machines", "prices", "advice"),
+    [
+        ([{"count": 8, "gpu": "rtx3060", "up": "1Gbit"}], Prices(), "Ask your friends: 8 nodes are"),
+        ([{"count": 8, "gpu": "rtx3060", "up": "1Gbit"}], Prices(kwh=0.4), "Rent a GPU"),
+        ([{"count": 8, "gpu": "rtx3060", "up": "1Gbit"}], Prices(rent=1), "Rent a GPU"),
+        ([{"gpu": "rtx5090"}, {"gpu": "rtx3050"}], Prices(), "Train on one rtx5090 alone"),
+    ],
+)
+def test_the_advice_follows_the_machines_and_the_prices(machines, prices, advice):
+    found = predicted(*(machine(**values) for values in machines), batch=16)
+    assert Outlay.of(found, prices).verdict().startswith(advice)
+
+
+def test_hours_of_rest_delay_only_the_machines_at_home():
+    found = predicted(machine(count=4, gpu="gtx 1660"), batch=8)
+    always, evenings = Outlay.of(found), Outlay.of(found, hours=read_hours("18-24"))
+    assert evenings.swarm.seconds > 3 * always.swarm.seconds
+    assert evenings.alone.seconds > 3 * always.alone.seconds
+    assert (evenings.rented, evenings.swarm.kwh) == (always.rented, always.swarm.kwh)
+
+
+def test_a_model_that_needs_stages_needs_the_friends():
+    job = Job(ModelShape.from_parameters(30 * 10**9), (machine(count=32, gpu="rtx5090", up="10Gbit"),), 10**9)
+    outlay = Outlay.of(predict(job, Settings(64, inner_steps=10, stages=32)))
+    assert (outlay.choice, outlay.alone, outlay.rented) == ("swarm", None, None)
+    assert "fits none" in outlay.verdict()

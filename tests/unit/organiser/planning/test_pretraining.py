@@ -124,11 +124,11 @@ def test_a_short_run_takes_minutes_more_for_a_lower_loss():
     assert (patient.found.settings.inner_steps, patient.found.settings.overlap) == (10, 0)
     assert hasty.found.finish < patient.found.finish < 900
     assert Worth.of(patient.found).loss_cost < Worth.of(hasty.found).loss_cost / 1.5
-    assert "the run is short either way" in " ".join(overview.plan_lines(patient))
+    assert "the nodes wait for each average" in " ".join(overview.plan_lines(patient))
 
 
 def test_the_pauses_of_a_short_run_do_not_count_against_its_cards():
-    said = " ".join(" ".join(overview.plan_lines(plan(SHORT))).split())
+    said = " ".join(" ".join(plan(SHORT).lines()).split())
     assert "8 cards learn about as much as 6 in one machine (perhaps 4 to 7), while they train" in said
 
 
@@ -178,7 +178,7 @@ def test_a_plan_says_what_its_cards_are_worth(capsys):
     worth = report["worth"]
     assert 1 < worth["fewest_cards"] < worth["equal_cards"] < worth["most_cards"] < worth["cards"] == 12
     assert worth["equal_cards"] == pytest.approx(12 * report["compute_share"] / worth["token_cost"], rel=0.01)
-    assert run(words) == 0
+    assert run([*words, "--verbose"]) == 0
     said = " ".join(capsys.readouterr().out.split())
     assert f"12 cards learn about as much as {worth['equal_cards']:.0f} in one machine (perhaps " in said
 

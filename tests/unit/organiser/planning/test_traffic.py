@@ -44,12 +44,12 @@ def test_a_full_server_sends_what_its_rate_allows(options):
 
 
 def test_evenings_spread_the_traffic_and_each_return_costs_a_state():
-    always = plan().traffic
-    evenings = plan(expected_hours="18-24").traffic
+    always = plan(mfu=0.35).traffic
+    evenings = plan(mfu=0.35, expected_hours="18-24").traffic
     assert evenings.outbound.helper == always.outbound.helper
     assert evenings.monthly < always.monthly / 2
     assert evenings.outbound.joins == pytest.approx(always.outbound.joins * always.found.finish / (6 * 3600))
-    assert plan(mtbf="6h", downtime="1h").traffic.outbound.joins > 10 * always.outbound.joins
+    assert plan(mfu=0.35, mtbf="6h", downtime="1h").traffic.outbound.joins > 10 * always.outbound.joins
 
 
 @pytest.mark.parametrize(("data", "size"), [("corpus", 4e11), ("hf://owner/name", 0), ("private", 0)])

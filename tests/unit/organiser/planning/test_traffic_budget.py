@@ -9,7 +9,6 @@ import pytest
 from atoll.organiser.drafts.new_draft import make_draft
 from atoll.organiser.planning import overview
 from atoll.organiser.planning.formats import is_sparse_useful
-from atoll.organiser.planning.job import MFU
 from atoll.organiser.planning.learning import planned_loss
 from atoll.organiser.planning.planner import PlanRequest, make_plan, plan_for_host
 from atoll.organiser.planning.prediction import predict
@@ -26,7 +25,8 @@ GB = 1e9
 
 @cache
 def plan(preset="150m", nodes=12, gpu="rtx3060", settings=(), **more):
-    options = {"preset": preset, "nodes": nodes, "gpu": gpu, "days": 14, "settings": list(settings)} | more
+    # The budgets below suit this speed of the cards.
+    options = {"preset": preset, "nodes": nodes, "gpu": gpu, "mfu": 0.35, "days": 14, "settings": list(settings)} | more
     return plan_for_host(PlanRequest.read(options).with_tokenizer(expects_text=True))
 
 
@@ -102,7 +102,7 @@ def test_sparse_saves_no_traffic_where_int2_has_less_loss_and_fewer_bytes():
 @pytest.mark.slow
 def test_a_plan_takes_sparse_for_slow_uplinks_but_int2_to_keep_a_budget():
     links = {"up": "1Mbit", "down": "100Mbit", "relay_rate": "500Mbit", "helper_rate": "500Mbit"}
-    run = {"preset": "1b", "nodes": 8, "gpu": "h100", "mfu": MFU, "tokens": 10**11, **links}
+    run = {"preset": "1b", "nodes": 8, "gpu": "h100", "mfu": 0.35, "tokens": 10**11, **links}
     fastest = make_plan(PlanRequest.read(run | {"volunteer_traffic": "none"}))
     assert fastest.found.settings.format == "sparse-256"
     frugal = make_plan(PlanRequest.read(run | {"volunteer_traffic": "300GB"}))

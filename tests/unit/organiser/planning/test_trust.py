@@ -7,7 +7,6 @@ import pytest
 from atoll.__main__ import run
 from atoll.organiser.drafts.new_draft import make_draft
 from atoll.organiser.planning import report
-from atoll.organiser.planning.job import MFU
 from atoll.organiser.planning.learning import learning_speed
 from atoll.organiser.planning.planner import PlanRequest, make_plan
 from atoll.protocol.base.units import parse_rate
@@ -49,7 +48,7 @@ def test_no_plan_beats_the_bytes_of_any_link(server, nodes, group, codec):
 
 @pytest.mark.slow
 def test_sparse_is_chosen_only_if_it_gains_more_than_it_costs():
-    options = {"preset": "1b", "nodes": 8, "gpu": "h100", "up": "1Mbit", "down": "100Mbit", "mfu": MFU}
+    options = {"preset": "1b", "nodes": 8, "gpu": "h100", "up": "1Mbit", "down": "100Mbit", "mfu": 0.35}
     chosen, sparse = plan(**options).found, plan(**options, codec="sparse", settings=["codec.density=64"]).found
     assert chosen.settings.format != "sparse"
     assert learning_speed(chosen) > learning_speed(sparse)
@@ -79,7 +78,7 @@ def test_a_lora_run_takes_four_bits_if_only_those_keep_it_whole():
             {"preset": "60m", "nodes": 8, "gpu": "h100", "up": "1Mbit", "relay_rate": "30Mbit", "tokens": 10**10},
             "--relay-rate too",
         ),
-        ({"preset": "60m", "nodes": 100, "gpu": "h100", "up": "1Mbit", "mfu": MFU, "tokens": 10**9}, "fewer --nodes"),
+        ({"preset": "60m", "nodes": 100, "gpu": "h100", "up": "1Mbit", "mfu": 0.35, "tokens": 10**9}, "fewer --nodes"),
         ({"parameters": 8 * 10**9, "nodes": 8, "gpu": "h100", "up": "100Gbit", "stages": 8, "batch": 4}, "--batch"),
         ({"preset": "1b", "nodes": 3, "up": "100Gbit", "stages": 2}, "add 1 more"),
     ],
@@ -121,12 +120,11 @@ def test_memory_bandwidth_bounds_the_speed_of_a_narrow_model_unless_the_mfu_is_g
     def machine(**options):
         return report.to_json(plan(up="10Gbit", batch=32, **options).found)["machines"][0]
 
-    for gpu in ("h100", "l4"):
-        bounded, given = machine(preset="60m", gpu=gpu), machine(preset="60m", gpu=gpu, mfu=MFU)
-        assert bounded["mfu"] < 0.25 < given["mfu"]
-        assert bounded["step_seconds"] > 1.3 * given["step_seconds"]
-    assert machine(preset="1b", gpu="h100")["mfu"] == machine(preset="60m", gpu="rtx3090")["mfu"] == MFU
-    assert "memory bandwidth allows" in text(preset="60m", gpu="l4", **HOME)
+    narrow = machine(preset="60m", gpu="h100")
+    assert 1.3 * narrow["mfu"] < machine(preset="1b", gpu="h100")["mfu"]
+    assert 1.5 * narrow["mfu"] < machine(preset="60m", gpu="rtx3090")["mfu"]
+    assert machine(preset="60m", gpu="h100", mfu=0.5, optimizer="adamw")["mfu"] == 0.5
+    assert "% on l4" in text(preset="60m", gpu="l4", **HOME)
 
 
 def test_the_json_has_the_optimizer(capsys):
