@@ -386,7 +386,8 @@ def rehearsal(folder: Path) -> dict[str, Any]:
 
 
 SLOW = {"upload": 300.0, "download": 3000.0}
-FAST = {"steps": {"p0": STEP_TIME / 8}}
+FAST = {"steps": {"p0": STEP_TIME / 8}, "probe_time": STEP_TIME / 100}
+"""Its large looks would otherwise take four rounds each, and too few would be taken to show anything."""
 CASES = {
     "unequal batches": Case(swarm={"steps": {"p0": STEP_TIME / 4, "p3": 3 * STEP_TIME}}),
     "a slow member": Case(hosts={"p0": SLOW}),
