@@ -398,6 +398,8 @@ CASES = {
     "a mixture": Case(mixture),
     "sorted data": Case(lambda folder: {"data": write_topics(folder)}),
     "AdamW": Case(lambda folder: {"optimizer": "adamw"}),
+    "fast": Case(swarm=FAST),
+    "fast, on sorted data": Case(lambda folder: {"data": write_topics(folder)}, swarm=FAST),
     "fast, with AdamW": Case(lambda folder: {"optimizer": "adamw"}, swarm=FAST),
     "fast, with LoRA": Case(fine_tuning("gpt2"), swarm=FAST),
     "one step": Case(lambda folder: {"optimizer": "adamw"}, swarm={"steps": {"p0": 40 * STEP_TIME}}),

@@ -23,7 +23,7 @@ from atoll.protocol.rules.statements import units_in
 from atoll.protocol.wire.messages import Body, Head
 
 from .allowance import Allowance
-from .claims import ordinary_level
+from .claims import ordinary_level, shows_large_batches
 from .collection import Collector, Contributions, halved
 from .judge import Examined, Judge
 from .keeper import AuditKeeper
@@ -70,7 +70,7 @@ class _Round(NamedTuple):
                 if member.peer in self.large:
                     multiple = max(rows[member.peer] / max(ordinary_level(rows, member.peer), 1), 1.0)
                 steps = min(member.trained.steps, manifest.round.inner_steps)
-                claims[number] = Claim(member.trained.spans, steps, multiple)
+                claims[number] = Claim(member.trained.spans, steps, multiple, shows_large_batches(manifest))
         return claims
 
 

@@ -11,6 +11,9 @@ from statistics import median_high
 
 import msgspec
 
+from atoll.protocol.rules.inner_optimizers import MUON
+from atoll.protocol.rules.manifest import Manifest
+
 from .look import Look, Standard
 
 LARGE = 2
@@ -21,6 +24,16 @@ CONFIRMED_AT, WITHHELD_AT = -3.0, 6.0
 """The bounds of the doubt, which is a log-likelihood ratio. Withholding thus takes at least four looks."""
 URGENT_LOOKS = 24
 """The looks in a row for which an open claim comes before routine ones."""
+
+
+def shows_large_batches(manifest: Manifest) -> bool:
+    """Return whether the rows of an honest large claim can be found in a run's updates.
+
+    Muon gives each direction of a matrix the same weight, also those of single rows. Under AdamW, and in the few
+    directions of an adapter, a large batch leaves little but the gradient that all rows share. With LoRA, honest work
+    on eight times the rows has shown no more than an eighth of that work.
+    """
+    return manifest.inner.get("optimizer", MUON.name) == MUON.name and not manifest.model.get("lora_rank")
 
 
 def ordinary_level(amounts: Mapping[str, int], peer: str) -> int:

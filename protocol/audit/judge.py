@@ -11,7 +11,7 @@ from atoll.protocol.membership.admission import TicketAdmission
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.wire.messages import encode
 
-from .claims import WITHHELD_AT, LargeClaims, claim_evidence, ordinary_level
+from .claims import WITHHELD_AT, LargeClaims, claim_evidence, ordinary_level, shows_large_batches
 from .collection import Delivery
 from .findings import NAMED_AT, Findings, Verdict, share_found, weigh
 from .keeper import AuditKeeper
@@ -121,7 +121,7 @@ class Judge:
         needed = PASSES_FOR_TRUST if self._is_on_trial(peer, manifest) else 1
         if record.passed < needed and findings.unpassed < NEW_LOOKS:
             return 1 + (record.passed if findings.looks else PASSES_FOR_TRUST)
-        if findings.large_claims.is_urgent:
+        if findings.large_claims.is_urgent and shows_large_batches(manifest):
             return 0.6
         return 0.5 if 0 < findings.unconfirmed <= FOLLOW_UPS else 0.0
 
@@ -130,7 +130,8 @@ class Judge:
         findings = self.findings_of(peer, manifest)
         unseen = (1 + findings.waited) * claim.rows
         passed = min(self._record_of(peer).passed, VETERAN)
-        rows = rows_of_look(claim.rows, compared_values, claim.multiple if findings.large_claims.is_open else 1.0)
+        can_decide = findings.large_claims.is_open and claim.can_show_multiple
+        rows = rows_of_look(claim.rows, compared_values, claim.multiple if can_decide else 1.0)
         return Candidate(rows, self.urgency(peer, manifest), unseen / (1 + passed))
 
     def choose_half(self, peer: str, manifest: Manifest, coin: int) -> int:

@@ -88,9 +88,11 @@ class Look:
     """The z if every row matched better than all controls."""
     multiple: float = 1.0
     """The claimed rows divided by an ordinary member's if the claim is large (:mod:`.claims`), and otherwise 1."""
+    can_show_multiple: bool = True
+    """Whether honest work on such a claim shows more than an overstated one (:func:`.claims.shows_large_batches`)."""
 
     @classmethod
-    def of(cls, match: Match, claimed_rows: int, steps: int, multiple: float = 1.0) -> Look:
+    def of(cls, match: Match, claimed_rows: int, steps: int) -> Look:
         rows = len(match.scores)
         controls = len(match.control_scores)
         # Every other row of the claim disturbs a row's score a little, and those disturbances add up like noise.
@@ -109,7 +111,6 @@ class Look:
             missed=(int((match.scores <= median).sum()), int((match.scores <= 0).sum())),
             better_alignment=max(match.alignments),
             highest_z=_highest_z(rows, controls),
-            multiple=multiple,
         )
 
     @property
@@ -178,10 +179,12 @@ class Standard:
 
         # This is what a member with an ordinary number of these very rows would show.
         ordinary = min(proven_level * diluted(look.predicted / look.highest_z, 1 / look.multiple), CLEAREST)
-        # What keeps the witnesses below their prediction, such as the gradient that all rows share under AdamW, does
-        # not average out in a larger batch. It hides the rows of a large claim even more, so the level counts twice.
-        provable = proven_level * diluted(ordinary, look.multiple) * look.highest_z
         overstated = ordinary / look.multiple * look.highest_z  # Its other rows look like controls.
+        provable = overstated
+        if look.can_show_multiple:
+            # What keeps the witnesses below their prediction does not average out in a larger batch. It hides the rows
+            # of a large claim even more, so the level counts twice.
+            provable = proven_level * diluted(ordinary, look.multiple) * look.highest_z
         return cls(level * look.predicted, provable, must_align, overstated)
 
     @property

@@ -1,6 +1,7 @@
 """One spot check: chooses some members of a commit, and takes a look at each."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
@@ -35,6 +36,8 @@ class Claim(NamedTuple):
     """Its inner steps, up to those of a planned round. Otherwise a cheat could state so many that it had no equal."""
     multiple: float = 1.0
     """Its rows divided by an ordinary member's if the claim is large, and otherwise 1."""
+    can_show_multiple: bool = True
+    """See :class:`.look.Look`."""
 
     @property
     def rows(self) -> int:
@@ -110,6 +113,7 @@ async def spot_check(
             drawn = Drawn(drawn.rows, [])
         update = partial(sent.values, number)
         match = await prober.match(sent.weights, sent.places, update, drawn, halves[number], random)
-        looks[number] = Look.of(match, claim.rows, claim.steps, claim.multiple)
+        look = Look.of(match, claim.rows, claim.steps)
+        looks[number] = replace(look, multiple=claim.multiple, can_show_multiple=claim.can_show_multiple)
         probes += len(drawn.rows) + len(drawn.controls)
     return looks, probes

@@ -23,12 +23,13 @@ def eager(monkeypatch):
     monkeypatch.setattr(allowance.Allowance, "chance", lambda *_, is_urgent: 1.0)
 
 
-def swarm_of(seed, *, is_honest):
+def swarm_of(seed, *, is_honest, optimizer="muon"):
     toy = ArithmeticToy(parameters=4096)
+    manifest = audited(toy.manifest.replace(inner={"optimizer": optimizer}))
     steps = dict.fromkeys(OTHERS, STEP) | {"p0": STEP / 8 if is_honest else STEP}
     conducts = {} if is_honest else {"p0": "lazy, 8 times"}
     options = {"steps": steps, "probe_time": STEP / 200, "checked_means": 1000}
-    swarm = AuditedSwarm(audited(toy.manifest), seed=seed, toy=toy, conducts=conducts, **options)
+    swarm = AuditedSwarm(manifest, seed=seed, toy=toy, conducts=conducts, **options)
     for name in "p0", *OTHERS, "auditor":
         swarm.add(name, trains=name != "auditor")
     return swarm
@@ -88,17 +89,18 @@ def test_an_overstated_claim_is_credited_at_the_others_level_and_everybody_is_to
 
 
 @pytest.mark.parametrize(
-    "change",
+    ("optimizer", "change"),
     [
-        lambda swarm, found: missed(found)._replace(distinctness=0.0),
-        lambda swarm, found: missed(found) if len(swarm.verdicts("p0")) < 3 else found,
+        ("muon", lambda swarm, found: missed(found)._replace(distinctness=0.0)),
+        ("muon", lambda swarm, found: missed(found) if len(swarm.verdicts("p0")) < 3 else found),
+        ("adamw", lambda swarm, found: missed(found)),
     ],
-    ids=["inconclusive", "found after three misses"],
+    ids=["inconclusive", "found after three misses", "hidden by AdamW"],
 )
-def test_a_member_that_is_eight_times_as_fast_never_loses_any_credit(change):
-    swarm = swarm_of(0, is_honest=True)
+def test_a_member_that_is_eight_times_as_fast_never_loses_any_credit(optimizer, change):
+    swarm = swarm_of(0, is_honest=True, optimizer=optimizer)
     change_looks(swarm, lambda found: change(swarm, found))
-    play(swarm, swarm.until(lambda: len(swarm.verdicts("p0")) >= 6, 600))
+    play(swarm, swarm.until(lambda: len(swarm.verdicts("p0")) >= 7, 600))
     counted, credited = multiples(swarm)
     assert credited == counted > 5
     assert told(swarm, "server", "warning") == []

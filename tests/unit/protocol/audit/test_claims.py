@@ -1,5 +1,7 @@
 """When the tokens that a member claims above the others' level are credited."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
@@ -16,7 +18,8 @@ def evidence_of(random, trained, efficiency=0.7, findability=1.0):
     """Return that of a look at a claim of which a share is ``trained``, beside witnesses at 0.8 of their prediction."""
     scores = random.normal(0, 1, ROWS)
     scores[random.random(ROWS) < trained] += efficiency * findability / np.sqrt(trained)
-    look = Look.of(Match(scores, random.normal(0, 1, ROWS), (9.0, 9.0), 100 * findability), 10_000, 10, 8)
+    look = Look.of(Match(scores, random.normal(0, 1, ROWS), (9.0, 9.0), 100 * findability), 10_000, 10)
+    look = replace(look, multiple=8)
     return claim_evidence(look, Standard.of(look, 0.8, [WITNESS]))
 
 
@@ -72,7 +75,6 @@ def test_a_look_without_a_witness_or_a_prediction_says_nothing():
 
 
 def test_a_fast_member_is_not_suspected_where_even_ordinary_rows_are_hard_to_find():
-    """These are the means of an honest member with LoRA, beside witnesses at 0.62 of their prediction."""
     look = Look(50, 6, 1.6, 7.8, 10.0, is_aligned_if_honest=True, highest_z=8.6, multiple=8)
     standard = Standard.of(look, 0.62, [WITNESS])
     findings = Findings(0)
