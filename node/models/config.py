@@ -209,6 +209,8 @@ class HFModelConfig(_ModelFiles):
     base_dtype: Literal["float32", "bfloat16", "nf4"] | None = None
     """How nodes hold the frozen weights of a LoRA run; ``nf4`` is 4-bit QLoRA. By default, each node holds them in
     the precision that it trains in."""
+    quantize_experts: bool | None = None
+    """Whether ``nf4`` applies to the routed experts of a mixture too. A new LoRA run sets it where that is possible."""
     router_aux_loss_coef: float | None = Field(default=None, ge=0)
     """The weight of the balancing loss of a mixture of experts. A new run takes it from the model's configuration."""
     multimodal: bool | None = None
@@ -225,7 +227,7 @@ class HFModelConfig(_ModelFiles):
         if len(set(lora_tokens)) < len(lora_tokens):
             raise ValueError("lora_tokens lists a token twice")
         if self.lora_rank is None:
-            for key in ("lora_alpha", "lora_targets", "lora_tokens", "base_dtype"):
+            for key in ("lora_alpha", "lora_targets", "lora_tokens", "base_dtype", "quantize_experts"):
                 if getattr(self, key) is not None:
                     raise ValueError(f"{key} applies only to LoRA; set lora_rank (--lora), or leave {key} out")
         elif self.from_scratch and self.init_from is None:

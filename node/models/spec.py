@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 Floats = NDArray[np.float32]
 ROUTED = r"\.experts\.|\.block_sparse_moe\.(in|out)put_linear\.|\.mlp\.(in|out)put_linear\."
 """Finds the routed experts of a mixture in the names of modules and parameters."""
+DEQUANTIZED_AT_ONCE = 1 << 27
+"""The most values of 4-bit experts that exist in full precision at a time, unless one expert has more."""
 
 
 class ModelSpec(ABC):

@@ -14,15 +14,8 @@ from .cuts import projection
 from .device_batch import DeviceBatch, select
 from .huggingface.balancing import add_routing, loss_of_routing
 from .huggingface.hf import HFSpec
-from .huggingface.hf_loading import outside_stage
-from .huggingface.hf_network import (
-    autocast_experts,
-    avoid_quadratic_attention,
-    moved,
-    position_inputs,
-    scored_output,
-    use_views,
-)
+from .huggingface.hf_loading import expert_stacks, outside_stage
+from .huggingface.hf_network import equip, moved, position_inputs, scored_output, use_views
 from .huggingface.tensor_kinds import tensor_kinds
 from .network import NextLogits, Outputs, views_of
 from .rms_norm import RMSNorm
@@ -110,7 +103,6 @@ class HFStage(Stage):
         assert isinstance(config, HFModelConfig)
         assert isinstance(base, HFSpec)
         span, self._balancing = config.spans[self.index], config.router_aux_loss_coef or 0.0
-        avoid_quadratic_attention()
         if config.lora_rank is None:
             model = _with_buffers(_untied(base.empty_base(base.changed_settings), self.named))
         else:  # peft sees all layers, so that it chooses the same adapters as for the whole model.
@@ -121,9 +113,9 @@ class HFStage(Stage):
             model.set_submodule(name, _Absent())
         if not self.is_first and hasattr(model.model, "embedding_multiplier"):  # Granite scales any input.
             model.model.embedding_multiplier = 1.0
-        autocast_experts(model)
+        equip(model)
         self.model, self._settings = moved(model, flat.device), model.config.to_dict()
-        self._has_routers = bool(spec.experts) and any(parameter.dim() == 3 for parameter in model.parameters())
+        self._has_routers = bool(spec.experts) and bool(expert_stacks(model))
         self._options = {"use_cache": False} | ({"output_router_logits": False} if spec.experts else {})
         self.train()
 

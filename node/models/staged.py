@@ -68,7 +68,7 @@ def uncut(config: ModelConfig | HFModelConfig) -> BuiltinSpec | HFSpec:
 
 
 def _without_adapters(config: HFModelConfig) -> HFSpec:
-    fields = ("lora_rank", "lora_alpha", "lora_targets", "lora_tokens", "base_dtype")
+    fields = ("lora_rank", "lora_alpha", "lora_targets", "lora_tokens", "base_dtype", "quantize_experts")
     return HFSpec(config.model_copy(update=dict.fromkeys(fields)))
 
 

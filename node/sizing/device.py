@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from dataclasses import astuple, dataclass, replace
 from typing import Literal
 
+from atoll.node.models.spec import DEQUANTIZED_AT_ONCE
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.codecs import CODECS
 from atoll.protocol.rules.inner_optimizers import ADAMW, inner_optimizer
@@ -244,7 +245,10 @@ def _block_temporaries(shape: ModelShape, settings: Settings) -> int:
     """Return the most bytes beyond the activations that a block's backward pass needs."""
     element = 4 if settings.precision == "float32" else 2
     tokens = settings.micro_batch * shape.context
-    return tokens * max(2 * element * shape.ffn + 4 * shape.width, 8 * shape.stored_heads * shape.context)
+    gradients = tokens * max(2 * element * shape.ffn + 4 * shape.width, 8 * shape.stored_heads * shape.context)
+    if shape.frozen_dtype != "nf4" or not shape.quantizes_experts:
+        return gradients
+    return gradients + element * min(shape.experts // shape.layers, DEQUANTIZED_AT_ONCE)
 
 
 def _graph_temporaries(shape: ModelShape, settings: Settings) -> int:
@@ -289,14 +293,17 @@ def _block_bytes(shape: ModelShape, settings: Settings) -> int:
     # Scores are kept before the softmax and after it. Autocast computes it, and GELU's formula, in float32.
     scores = 8 * shape.stored_heads * shape.context
     inner = 12 + 3 * element if shape.has_unfused_gelu else 4 * element
+    if shape.has_clamped_gate:
+        inner += 2 * element
+    routed = 2 * element * shape.chosen_experts * width  # Each expert's input and output.
     # Autocast rounds a float32 input for each linear layer that reads it, and transformers has five of those.
     inputs = 5 if element == 2 and not shape.is_builtin and (not shape.frozen or shape.frozen_dtype == "float32") else 2
-    return norms + scores + inner * shape.ffn + element * (inputs * width + attention)
+    return norms + scores + routed + inner * shape.ffn + element * (inputs * width + attention)
 
 
 def _frozen_bytes(shape: ModelShape, element: int, shards: int) -> int:
-    if shape.frozen and shape.frozen_dtype == "nf4":  # Only linear layers are quantized. Each device loads it all.
-        unquantized = min(shape.embeddings + shape.experts, shape.frozen)
+    if shape.frozen and shape.frozen_dtype == "nf4":  # The tables are not quantized. Each device loads it all.
+        unquantized = min(shape.embeddings + shape.unquantized_experts, shape.frozen)
         return int(NF4_BYTES * (shape.frozen - unquantized)) + element * unquantized
     return {"float32": 4, "bfloat16": 2}.get(shape.frozen_dtype or "", element) * shape.frozen // shards
 

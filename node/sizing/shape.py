@@ -32,7 +32,7 @@ _FOUR_NORMS = ("gemma2", "gemma3_text", "glm4")
 """The families that normalise the outputs of attention and of the feed-forward network too."""
 _HEAD_NORMS = ("gemma3_text", "olmo2", "olmo3", "olmoe", "qwen3", "qwen3_moe")
 """The families that normalise queries and keys."""
-_STORED_SCORES = ("bloom", "gemma2", "gpt_neo", "gpt_oss", "mpt")
+_STORED_SCORES = ("bloom", "gemma2", "gpt_neo", "mpt")
 """The families for which transformers does not use memory-efficient attention."""
 _BEYOND_FLOAT16 = ("gemma3_text", "gemma3n_text", "glm4")
 """The families whose published weights are reported to give activations above 65,504."""
@@ -61,7 +61,11 @@ class ModelShape:
     attention: int | None = None
     """The widths of the queries, keys, values and output of attention together. None means four times ``width``."""
     experts: int = 0
-    """The number of parameters in the experts of a mixture. They are not linear layers, and so are never quantized."""
+    """The number of parameters in the experts of a mixture."""
+    quantizes_experts: bool = True
+    """Whether ``nf4`` applies to them."""
+    chosen_experts: int = 0
+    """The experts that each token meets in a block. Their inner widths add up to ``ffn``."""
     is_builtin: bool = True
     """Whether the blocks are atoll's, which keep fewer activations than those of transformers."""
     extra_norms: int = 0
@@ -70,6 +74,8 @@ class ModelShape:
     """The number of attention heads in a block that store all their scores."""
     has_unfused_gelu: bool = False
     """Whether the activation function is made of several operations that each keep a tensor, as in GPT-2."""
+    has_clamped_gate: bool = False
+    """Whether the feed-forward network clamps both of its projections, which keeps two more tensors, as in gpt-oss."""
     has_capped_logits: bool = False
     """Whether the logits pass through a tanh, whose output is kept."""
     fill: float = 1.0
@@ -83,6 +89,11 @@ class ModelShape:
     def has_flexible_base(self) -> bool:
         """Whether there are frozen weights whose type the run leaves to each node. In 4 bits, the tables are such."""
         return self.frozen > 0 and self.frozen_dtype in (None, "nf4")
+
+    @property
+    def unquantized_experts(self) -> int:
+        """The number of parameters in experts that ``nf4`` leaves as they are."""
+        return 0 if self.quantizes_experts else self.experts
 
     @property
     def total(self) -> int:
@@ -165,10 +176,12 @@ class ModelShape:
             embeddings=embeddings,
             attention=attention,
             experts=feed_forward if experts > 1 else 0,
+            chosen_experts=size(1, "num_experts_per_tok") if experts > 1 else 0,
             is_builtin=False,
             extra_norms=block_norms + head_norms,
             stored_heads=heads if family in _STORED_SCORES else 0,
             has_unfused_gelu="gelu_new" in (values.get("activation_function"), values.get("hidden_act")),
+            has_clamped_gate=family == "gpt_oss",
             has_capped_logits=bool(values.get("final_logit_softcapping")),
             overflows_float16=family in _BEYOND_FLOAT16,
         )
@@ -237,4 +250,6 @@ class ModelShape:
 def _configured(config: HFModelConfig) -> ModelShape:
     settings = read_settings(folder_of(config.pins()["config"]) / "config.json", "the model's config.json")
     shape = ModelShape.from_hf_config(settings, config.context)
+    if config.lora_rank is not None:
+        shape = replace(shape, quantizes_experts=bool(config.quantize_experts))
     return replace(shape, overflows_float16=False) if config.from_scratch else shape

@@ -26,7 +26,7 @@ from atoll.node.models.faults import balancing_weight
 from atoll.node.models.files import Part
 from atoll.node.models.huggingface.derived_files import derived_file
 from atoll.node.models.huggingface.hf import HFSpec
-from atoll.node.models.huggingface.lora import ADAPTER_CONFIG, default_targets
+from atoll.node.models.huggingface.lora import ADAPTER_CONFIG, LoraSpec, default_targets
 from atoll.node.models.huggingface.pretrained import BASE_FOLDER
 from atoll.node.models.layer_files import EMBEDDING, HEAD, MAX_HEADER, NORM, WEIGHTS_INDEX, Span, WeightFiles, file_of
 from atoll.node.models.module_config import ModuleConfig
@@ -69,7 +69,15 @@ def new_model_settings(table: Mapping[str, Any]) -> dict[str, Any]:
     weight = balancing_weight(config.to_dict())
     if weight and has_balancing_loss(_hf_spec(found | pinned).empty_base()):
         found["router_aux_loss_coef"] = weight
+    if "lora_rank" in table and _can_quantize_experts(found | pinned):
+        found["quantize_experts"] = True
     return found
+
+
+def _can_quantize_experts(table: dict[str, Any]) -> bool:
+    add_default_targets(table)
+    spec = _hf_spec(table)
+    return isinstance(spec, LoraSpec) and spec.can_quantize_experts
 
 
 def _stems_from_builtin(folder: Path) -> bool:
@@ -316,14 +324,17 @@ def pin_without_weights(table: dict[str, Any]) -> _Source:
     _check_weights(source, table)
     if stored := stored_quantization(files.folder_of(read_model_table(table).pins()["config"])):
         if not table.get("from_scratch"):
-            check_dequantizable(stored, is_four_bit=table.get("base_dtype") == "nf4")
+            check_dequantizable(stored)
         table["dequantize"] = not table.get("from_scratch")
     if table.get("multimodal") and "processor_hash" not in table:
         table["processor_hash"] = source.add("processor")
     add_default_targets(table)
     if table.get("router_aux_loss_coef"):
         _check_balancing(_hf_spec(table))
-    description = _hf_spec(table).description
+    spec = _hf_spec(table)
+    if isinstance(spec, LoraSpec):
+        spec.check_experts()
+    description = spec.description
     if "tokenizer" not in table:
         table["tokenizer"] = table["name"]
         if "revision" in table:

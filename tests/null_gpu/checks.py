@@ -21,7 +21,7 @@ from atoll.node.training.options import DeviceOptions
 from atoll.protocol.base.errors import ResourceError
 from atoll.protocol.codecs import DENSER
 from tests.cuda.steps import CUDA, new_stage, predicted, stage_step
-from tests.support import tiny_models
+from tests.support import current_models, tiny_models
 
 from ..real import harness
 from ..unit.node.training.learners import pinned
@@ -159,6 +159,20 @@ def test_a_model_that_overflows_in_float16_keeps_its_base_in_16_bits(is_known, t
         learner._leave_float16()
     assert steps.counted(steps.step_of(learner)).launches(EFFICIENT) >= LAYERS
     assert (learner.settings.precision, learner.settings.has_bfloat16_base) == ("float32", True)
+
+
+@pytest.mark.skipif(UNMASKED != FLASH, reason="the sizes are those of cards with bfloat16")
+@pytest.mark.parametrize(("name", "gigabytes"), [("Qwen3-8B", 11), ("gpt-oss-20b", 15), ("Qwen3-30B-A3B", 23)])
+def test_qlora_of_a_whole_model_fits(name, gigabytes, tmp_path):
+    limit = gigabytes * 10**9
+    cap_allocator(CUDA, limit)
+    with steps.quantizing_nothing():
+        model = current_models.new_run(name, tmp_path / "model", "nf4")
+        learner = steps.new_learner(model, 1, is_packed=True, limit=limit, is_batch_variable=True)
+    work = steps.counted(steps.step_of(learner))
+    print(f"{name}: {work.reserved / 1e9:.1f} GB reserved, {learner.fit.memory.total / 1e9:.1f} GB calculated")
+    assert learner.settings == learner.fit.settings
+    assert work.reserved <= learner.fit.memory.total <= limit
 
 
 MAMBA_STEP = """

@@ -116,16 +116,17 @@ def without_values():
 @contextlib.contextmanager
 def quantizing_nothing():
     """Let a 4-bit base of any size load from memory that is never written, instead of from files."""
-    from transformers import AutoModelForCausalLM
+    from transformers import PreTrainedModel
 
-    def from_pretrained(_, config, dtype, **options):
+    original = PreTrainedModel.from_pretrained.__func__
+
+    def from_pretrained(kind, _, config, dtype, **options):
         with torch.device("meta"):
             tensors = hf_loading.from_config(copy.deepcopy(config), False).to(dtype).state_dict()
         weights = {name: torch.empty_like(tensor, device="cpu") for name, tensor in tensors.items()}
-        kind = AutoModelForCausalLM._model_mapping[type(config)]
-        return kind.from_pretrained(None, config=config, dtype=dtype, state_dict=weights, **options)
+        return original(kind, None, config=config, dtype=dtype, state_dict=weights, **options)
 
-    with mock.patch.object(AutoModelForCausalLM, "from_pretrained", from_pretrained):
+    with mock.patch.object(PreTrainedModel, "from_pretrained", classmethod(from_pretrained)):
         yield
 
 

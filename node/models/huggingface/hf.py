@@ -194,11 +194,11 @@ class HFSpec(ModelSpec):
         """Return the model that nodes train, with the pinned weights of all layers or of those in ``span``."""
         return self._load_as(span)
 
-    def _load_as(self, span: Span | None, *arguments: Any) -> Any:
+    def _load_as(self, span: Span | None, *arguments: Any, **options: Any) -> Any:
         """Like :meth:`load`, with the type and the quantization that :func:`.hf_loading.load_pretrained` takes."""
         from .multimodal import remove_towers
 
-        model = self.pretrained(*arguments, span=span)
+        model = self.pretrained(*arguments, span=span, **options)
         if self.config.multimodal:
             remove_towers(model)
         return self._adapt(model)

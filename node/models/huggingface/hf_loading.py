@@ -6,7 +6,7 @@ import importlib.util
 import math
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -74,6 +74,7 @@ def load_pretrained(
     multimodal: bool = False,
     span: Span | None = None,
     dequantize: bool | None = None,
+    quantize_experts: bool = False,
     changes: Mapping[str, Any] | None = None,
 ) -> Any:
     """Load the model in ``folder``.
@@ -85,35 +86,34 @@ def load_pretrained(
         multimodal: Whether the class with the towers is loaded. For some architectures, it is the only one.
         span: The pipeline stage whose layers are loaded. The others stay on the ``meta`` device.
         dequantize: The manifest's ``model.dequantize``.
+        quantize_experts: Whether ``four_bit_on`` applies to the :func:`expert_stacks` too.
         changes: Values that replace those of the configuration.
 
     Raises:
         ConfigError: transformers cannot load the model, or the files lack some of its tensors.
     """
-    with _loading():
-        from transformers import BitsAndBytesConfig
-
+    with _loading(), contextlib.ExitStack() as intercepting:
         config = read_configuration(folder, changes)
-        options: dict[str, Any] = {}
+        kind = _auto_class(config, multimodal)._model_mapping[type(config)]
+        if kind.config_class is config.sub_configs.get("text_config"):  # The text-only class of a multimodal model.
+            config = config.get_text_config()
         stored = {} if dequantize is False else stored_quantization(folder)
         if stored:
-            check_dequantizable(stored, is_four_bit=four_bit_on is not None)
+            check_dequantizable(stored)
             config.quantization_config = stored | {"dequantize": True}
             if stored["quant_method"] != "mxfp4":
                 _allow_partial_blocks()
-        if four_bit_on is not None:
-            if importlib.util.find_spec("bitsandbytes") is None:
-                raise ResourceError(f"this run's base model is in 4 bits; run `{pip_install('bitsandbytes')}` to join")
-            quantization = BitsAndBytesConfig(
-                load_in_4bit=True,
-                bnb_4bit_quant_type="nf4",
-                bnb_4bit_compute_dtype=dtype,
-                bnb_4bit_use_double_quant=True,
-            )
-            options = {"quantization_config": quantization, "device_map": {"": four_bit_on}}
-        kind, left_out = _auto_class(config, multimodal), dict[str, nn.Module]()
+        left_out: dict[str, nn.Module] = {}
+        preparations: list[Callable[[Any], None]] = []
         if span is not None:
-            kind = _stage_class(kind._model_mapping[type(config)], span, left_out)
+            preparations.append(functools.partial(_leave_out_other_stages, span=span, left_out=left_out))
+        quantizer = None if four_bit_on is None else _quantizer(four_bit_on, dtype, quantize_experts)
+        if quantizer is not None:
+            preparations.append(quantizer.choose)
+            intercepting.enter_context(quantizer.intercepting())
+            # Threads would read all files ahead.
+            intercepting.enter_context(_with_variable("HF_DEACTIVATE_ASYNC_LOAD", "1"))
+        kind = _prepared_class(kind, preparations) if preparations else kind
         model, report = kind.from_pretrained(
             folder,
             config=config,
@@ -123,7 +123,6 @@ def load_pretrained(
             local_files_only=True,
             ignore_mismatched_sizes=True,
             output_loading_info=True,
-            **options,
         )
     # transformers would fill these tensors with random values that differ between nodes.
     if wrong := sorted({*report["missing_keys"], *(entry[0] for entry in report["mismatched_keys"])}):
@@ -131,14 +130,32 @@ def load_pretrained(
             f"the model's weights do not match its config.json: {wrong[0]} is missing or has another shape "
             f"({len(wrong)} in all); choose a complete causal language model, or use --from-scratch"
         )
+    if quantizer is not None:
+        quantizer.finish(model)
     for name in list(left_out):
         model.set_submodule(name, left_out.pop(name))
-    for module in model.modules():
-        # On a CPU with AVX-512 BF16, bitsandbytes would repack a 4-bit layer during the first evaluation. That fails
-        # for some shapes, rounds the scales, and leaves a layer through which no gradient flows.
-        if hasattr(module, "support_avx512bf16_for_cpu"):
-            module.support_avx512bf16_for_cpu = False
     return model
+
+
+def _quantizer(device: torch.device, dtype: torch.dtype, takes_experts: bool) -> Any:
+    if importlib.util.find_spec("bitsandbytes") is None:
+        raise ResourceError(f"this run's base model is in 4 bits; run `{pip_install('bitsandbytes')}` to join")
+    from .four_bit import Quantizer
+
+    return Quantizer(device, dtype, takes_experts=takes_experts)
+
+
+def expert_stacks(model: nn.Module) -> list[tuple[nn.Module, str]]:
+    """Return the module and the name of each tensor of experts that transformers multiplies with ``grouped_mm``.
+
+    A few families, such as Llama 4 and DBRX, have code of their own for their experts, and so none of these.
+    """
+    return [
+        (module, name)
+        for module in model.modules()
+        if hasattr(module, "is_transposed") and hasattr(module, "has_gate")
+        for name in ("gate_up_proj" if module.has_gate else "up_proj", "down_proj")
+    ]
 
 
 def outside_stage(module: nn.Module, span: Span, prefix: str = "") -> Iterator[str]:
@@ -150,17 +167,23 @@ def outside_stage(module: nn.Module, span: Span, prefix: str = "") -> Iterator[s
             yield prefix + name
 
 
-def _stage_class(kind: Any, span: Span, left_out: dict[str, nn.Module]) -> Any:
-    """Return a model class that moves other stages' layers to ``left_out``, before transformers allocates them."""
+def _leave_out_other_stages(model: Any, span: Span, left_out: dict[str, nn.Module]) -> None:
+    """Move other stages' layers to ``left_out``."""
+    if not (span.holds(EMBEDDING) or span.holds(HEAD)):
+        model.all_tied_weights_keys = {}
+    for name in outside_stage(model, span):
+        if not (model.all_tied_weights_keys and layer_of(name) in (EMBEDDING, HEAD)):  # Either may be stored.
+            left_out[name] = model.get_submodule(name)
+            model.set_submodule(name, nn.Identity())
+
+
+def _prepared_class(kind: Any, preparations: Sequence[Callable[[Any], None]]) -> Any:
+    """Return a model class that applies ``preparations`` to itself, before transformers allocates its weights."""
 
     def init(model: Any, *arguments: Any, **options: Any) -> None:
         kind.__init__(model, *arguments, **options)
-        if not (span.holds(EMBEDDING) or span.holds(HEAD)):
-            model.all_tied_weights_keys = {}
-        for name in outside_stage(model, span):
-            if not (model.all_tied_weights_keys and layer_of(name) in (EMBEDDING, HEAD)):  # Either may be stored.
-                left_out[name] = model.get_submodule(name)
-                model.set_submodule(name, nn.Identity())
+        for prepare in preparations:
+            prepare(model)
 
     # transformers finds the conversions of stored tensors and the attention kernels by these two names.
     return type(kind.__name__, (kind,), {"__init__": init, "__module__": kind.__module__})
@@ -180,18 +203,13 @@ def stored_quantization(folder: Path) -> dict[str, Any]:
     return {}
 
 
-def check_dequantizable(stored: dict[str, Any], *, is_four_bit: bool) -> None:
+def check_dequantizable(stored: dict[str, Any]) -> None:
     """Raise :class:`ConfigError` unless weights with this :func:`stored_quantization` can be loaded."""
     start = f"the model's weights are quantized with {str(stored.get('quant_method', 'an unknown method'))[:40]}"
     if stored.get("quant_method") not in DEQUANTIZED:
         raise ConfigError(
             f"{start}, and atoll can only undo {', '.join(DEQUANTIZED)}; choose a copy in one of those or in 16 bits, "
             "such as the base_model on its model card, or use --from-scratch"
-        )
-    if is_four_bit:
-        raise ConfigError(
-            f"{start}, and cannot be quantized again while they are loaded; leave out --base-dtype nf4, or give "
-            "--model a copy that you have loaded with dequantize=True and saved with transformers"
         )
 
 
@@ -286,17 +304,17 @@ def _auto_class(config: Any, multimodal: bool) -> Any:
 
 
 @contextlib.contextmanager
-def _without_hub_kernels() -> Iterator[None]:
-    """Turn the Hub's kernels off for one model in a user's program, where :mod:`atoll.hub_code` does not apply."""
-    before = os.environ.get("USE_HUB_KERNELS")
-    os.environ["USE_HUB_KERNELS"] = "NO"
+def _with_variable(name: str, value: str) -> Iterator[None]:
+    """Set an environment variable for a while, because transformers has no argument for what it controls."""
+    before = os.environ.get(name)
+    os.environ[name] = value
     try:
         yield
     finally:
         if before is None:
-            os.environ.pop("USE_HUB_KERNELS", None)
+            os.environ.pop(name, None)
         else:
-            os.environ["USE_HUB_KERNELS"] = before
+            os.environ[name] = before
 
 
 @contextlib.contextmanager
@@ -307,7 +325,7 @@ def _loading() -> Iterator[None]:
     logging.set_verbosity_error()
     logging.disable_progress_bar()
     try:
-        with _without_hub_kernels():
+        with _with_variable("USE_HUB_KERNELS", "NO"):  # In a user's program, atoll.hub_code does not apply.
             yield
     except AtollError, MemoryError, torch.OutOfMemoryError:  # The last one concerns the device, not the host.
         raise

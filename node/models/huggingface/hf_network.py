@@ -15,6 +15,7 @@ from ..device_batch import DeviceBatch, select
 from ..isolation import NEED_MASK, is_isolating
 from ..network import Balancing, ChunkedHead, NextLogits, Outputs, chunk_rows, groups_cost_memory, linear_head, views_of
 from ..varlen import Boundaries, attend_within
+from .attention_sinks import attend_with_sinks, use_sink_attention
 from .balancing import balancing_losses, has_balancing_loss
 from .hf_loading import (
     max_context,
@@ -48,8 +49,7 @@ class HFNetwork(nn.Module):
     ) -> None:
         super().__init__()
         self._balancing = balancing if has_balancing_loss(model) else None
-        avoid_quadratic_attention()
-        autocast_experts(model)
+        equip(model)
         self.named = views_of(tensors, flat)
         self._device, self._settings = flat.device, model.config.to_dict()
         use_views(model, self.named)
@@ -287,6 +287,13 @@ def position_inputs(settings: Mapping[str, Any], positions: Tensor | None) -> di
     return {}
 
 
+def equip(model: Any) -> None:
+    """Replace the parts of a transformers or peft model that would waste memory or ignore autocast."""
+    avoid_quadratic_attention()
+    use_sink_attention(model, _attend_with_sinks)
+    autocast_experts(model)
+
+
 @functools.cache
 def avoid_quadratic_attention() -> None:
     """Keep transformers from calling attention in ways for which torch stores all scores. It has no setting for that.
@@ -334,6 +341,9 @@ def _without_emulated_bfloat16(attend: Callable[..., Any]) -> Callable[..., Any]
         return output.to(query.dtype), weights
 
     return attention
+
+
+_attend_with_sinks = _without_emulated_bfloat16(attend_with_sinks)
 
 
 def autocast_experts(model: Any) -> None:

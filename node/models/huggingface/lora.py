@@ -210,7 +210,26 @@ class LoraSpec(HFSpec):
 
         chosen = self.config.base_dtype
         dtype = getattr(torch, chosen) if chosen in ("float32", "bfloat16") else frozen_dtype or torch.float32
-        return self._load_as(span, dtype, (device or torch.device("cpu")) if chosen == "nf4" else None)
+        if chosen != "nf4":
+            return self._load_as(span, dtype)
+        self.check_experts()
+        quantize_experts = bool(self.config.quantize_experts)
+        return self._load_as(span, dtype, device or torch.device("cpu"), quantize_experts=quantize_experts)
+
+    @property
+    def can_quantize_experts(self) -> bool:
+        """Whether the model has experts that can be held in 4 bits. peft cannot adapt them there."""
+        from .hf_loading import expert_stacks
+
+        return bool(expert_stacks(self.empty_base())) and not any(re.search(ROUTED, one.name) for one in self.tensors)
+
+    def check_experts(self) -> None:
+        """Raise :class:`ConfigError` if the run would quantize experts for which that is not possible."""
+        if self.config.base_dtype == "nf4" and self.config.quantize_experts and not self.can_quantize_experts:
+            raise ConfigError(
+                "the experts cannot be held in 4 bits, because lora_targets gives them adapters, or the model has none "
+                "of the usual kind; remove quantize_experts from [model]"
+            )
 
     def _adapt(self, model: Any) -> Any:
         from peft import LoraConfig, get_peft_model

@@ -277,7 +277,7 @@ def assess(
     if shape.overflows_float16 and card.precision == "float16" and training.precision == "float32":
         why = "models of this family overflow in float16, and float32 is several times slower"
         findings[0] = replace(findings[0], message=f"{findings[0].message}; {why}")
-    if shape.experts and shape.frozen_dtype == "nf4" and is_planned and not fitted.fits:
+    if shape.unquantized_experts and shape.frozen_dtype == "nf4" and is_planned and not fitted.fits:
         why = f"4 bits do not apply to the experts, which are {shape.experts / shape.total:.0%} of the weights"
         findings[0] = replace(findings[0], message=f"{findings[0].message}, since {why}")
     settings = host.HostSettings.from_manifest(

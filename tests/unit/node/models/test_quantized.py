@@ -81,10 +81,24 @@ def test_an_official_quantization_is_undone_on_loading_and_in_the_export(family,
     torch.testing.assert_close(loader.from_pretrained(tmp_path / "out")(input_ids=TOKENS).logits, expected)
 
 
+@pytest.mark.long_after(1)
+@pytest.mark.parametrize("family", ["gpt_oss", "deepseek_v3", "mistral3"])
+def test_a_quantized_checkpoint_gives_the_same_4_bits_as_its_plain_form(family, tmp_path):
+    write(tmp_path, family)
+    logits = []
+    for folder in (tmp_path, tiny_models.write_tokenizer(tmp_path / "plain")):
+        table = {"source": "hf", "name": str(folder), "lora_rank": 2, "base_dtype": "nf4"}
+        spec = spec_of(pinned(**table, **new_model_settings(table)))
+        network = spec.build(torch.from_numpy(spec.initial())).eval()
+        packed = [name for name, parameter in network.named_parameters() if parameter.dtype is torch.uint8]
+        assert any(".experts." in name for name in packed) == (family != "mistral3")
+        assert any("o_proj" in name for name in packed)
+        logits.append(network(TOKENS))
+    torch.testing.assert_close(*logits, rtol=0, atol=0)
+
+
 def test_other_quantizations_are_refused_with_a_remedy_except_from_scratch(tmp_path):
     write(tmp_path, "mistral3")
-    with pytest.raises(ConfigError, match="leave out --base-dtype nf4"):
-        pinned(tmp_path, multimodal=True, lora_rank=2, base_dtype="nf4")
     text = json.loads((tmp_path / "config.json").read_text())["text_config"]
     edit(tmp_path, "config.json", text_config=text | {"quantization_config": {"quant_method": "awq"}})
     with pytest.raises(ConfigError, match=r"quantized with awq.*base_model"):

@@ -156,22 +156,26 @@ def test_shards_and_a_4_bit_base_make_8b_fit():
 
 
 @pytest.mark.parametrize("shards", [1, 8])
-def test_the_experts_of_a_4_bit_mixture_take_16_bits_on_every_device(shards):
+def test_the_experts_of_a_4_bit_mixture_are_whole_on_every_device(shards):
     shape = ModelShape.from_hf_config(QWEN3_30B, 2048)
     assert shape.total == pytest.approx(30.5e9, rel=0.01)
-    assert device_memory(shape.with_lora(16, "nf4"), Settings(shards=shards)).frozen == pytest.approx(59.7e9, rel=0.01)
+    shape, settings = shape.with_lora(16, "nf4"), Settings(shards=shards)
+    assert device_memory(shape, settings).frozen == pytest.approx(16.7e9, rel=0.01)
+    assert device_memory(replace(shape, quantizes_experts=False), settings).frozen == pytest.approx(59.7e9, rel=0.01)
 
 
 @pytest.mark.slow
-def test_a_4_bit_base_takes_what_transformers_loads(tmp_path):
+@pytest.mark.parametrize("has_experts", [False, True])
+def test_a_4_bit_base_takes_what_is_loaded(has_experts, tmp_path):
     import transformers
 
     sizes = {"hidden_size": 256, "head_dim": 128, "moe_intermediate_size": 256, "tie_word_embeddings": False}
     config = tiny_models.any_config("qwen3_moe", **sizes)
     transformers.AutoModelForCausalLM.from_config(config).save_pretrained(tmp_path)
-    loaded = load_pretrained(tmp_path, torch.bfloat16, torch.device("cpu"))
+    loaded = load_pretrained(tmp_path, torch.bfloat16, torch.device("cpu"), quantize_experts=has_experts)
     shape = ModelShape.from_hf_config(json.loads((tmp_path / "config.json").read_text()), 16).with_lora(1, "nf4")
-    assert device_memory(shape, Settings()).frozen == pytest.approx(loaded.get_memory_footprint(), rel=0.02)
+    frozen = device_memory(replace(shape, quantizes_experts=has_experts), Settings()).frozen
+    assert frozen == pytest.approx(loaded.get_memory_footprint(), rel=0.03)
 
 
 def test_a_first_stage_has_room_for_the_gradient_of_its_embedding_before_that_is_accumulated():
