@@ -295,10 +295,11 @@ def _block_bytes(shape: ModelShape, settings: Settings) -> int:
     inner = 12 + 3 * element if shape.has_unfused_gelu else 4 * element
     if shape.has_clamped_gate:
         inner += 2 * element
+    linear = 6 * element * shape.linear_attention  # Around the convolution, the kernel and the gated norm.
     routed = 2 * element * shape.chosen_experts * width  # Each expert's input and output.
     # Autocast rounds a float32 input for each linear layer that reads it, and transformers has five of those.
     inputs = 5 if element == 2 and not shape.is_builtin and (not shape.frozen or shape.frozen_dtype == "float32") else 2
-    return norms + scores + routed + inner * shape.ffn + element * (inputs * width + attention)
+    return norms + scores + linear + routed + inner * shape.ffn + element * (inputs * width + attention)
 
 
 def _frozen_bytes(shape: ModelShape, element: int, shards: int) -> int:

@@ -60,10 +60,12 @@ class ModelShape:
     """Whether a sequence may hold several examples, so that attention needs a mask."""
     attention: int | None = None
     """The widths of the queries, keys, values and output of attention together. None means four times ``width``."""
+    linear_attention: int = 0
+    """The widths of the queries, keys and values of linear attention together, as a mean over all blocks."""
     experts: int = 0
     """The number of parameters in the experts of a mixture."""
-    quantizes_experts: bool = True
-    """Whether ``nf4`` applies to them."""
+    quantizes_experts: bool = False
+    """Whether ``nf4`` applies to them, which is the manifest's ``model.quantize_experts``."""
     chosen_experts: int = 0
     """The experts that each token meets in a block. Their inner widths add up to ``ffn``."""
     is_builtin: bool = True
@@ -164,6 +166,10 @@ class ModelShape:
         expert = size(ffn, "moe_intermediate_size")
         embeddings = vocab * width * (1 if values.get("tie_word_embeddings", True) else 2)
         feed_forward = layers * matrices * width * expert * experts
+        kinds = values.get("layer_types")
+        linear_layers = kinds.count("linear_attention") if isinstance(kinds, list) else 0
+        linear_keys = size(0, "linear_num_key_heads") * size(0, "linear_key_head_dim")
+        linear_values = size(0, "linear_num_value_heads") * size(0, "linear_value_head_dim")
         block_norms = 2 * width if family in _FOUR_NORMS else 0
         head_norms = attention // 2 if family in _HEAD_NORMS else 0
         return cls(
@@ -175,6 +181,7 @@ class ModelShape:
             context=context,
             embeddings=embeddings,
             attention=attention,
+            linear_attention=(2 * linear_keys + linear_values) * linear_layers // layers,
             experts=feed_forward if experts > 1 else 0,
             chosen_experts=size(1, "num_experts_per_tok") if experts > 1 else 0,
             is_builtin=False,
@@ -250,6 +257,5 @@ class ModelShape:
 def _configured(config: HFModelConfig) -> ModelShape:
     settings = read_settings(folder_of(config.pins()["config"]) / "config.json", "the model's config.json")
     shape = ModelShape.from_hf_config(settings, config.context)
-    if config.lora_rank is not None:
-        shape = replace(shape, quantizes_experts=bool(config.quantize_experts))
+    shape = replace(shape, quantizes_experts=bool(config.quantize_experts))
     return replace(shape, overflows_float16=False) if config.from_scratch else shape

@@ -4,6 +4,7 @@ import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 from typing import Any, cast
 
 import numpy as np
@@ -17,6 +18,7 @@ from atoll.node.models.device_batch import DeviceBatch
 from atoll.node.models.isolation import can_isolate
 from atoll.node.models.network import Network, chunk_rows
 from atoll.node.models.spec import ModelSpec
+from atoll.node.models.varlen import has_varlen
 from atoll.node.sizing.choice import UNLIMITED
 from atoll.node.sizing.device import LOGITS_AT_ONCE, Fit, Settings, device_memory
 from atoll.node.sizing.device import fit as fit_settings
@@ -91,7 +93,7 @@ class DeviceModel(ABC):
         self.speedup: float | None = None
         """The speed of a compiled trial pass relative to an uncompiled one."""
         self._told_misses = 0
-        if may_compile(options, spec, device) or self._may_fix_shapes():
+        if may_compile(options, spec, device) or self._may_fix_shapes() or self._may_use_linear_kernels():
             self._prepare(tokens)
 
     def _build(self, spec: ModelSpec, apart: bool) -> Network:
@@ -131,6 +133,8 @@ class DeviceModel(ABC):
         def adopt() -> None:
             self._train_plainly()
             check = Check(self, self._on_notice)
+            if self._may_use_linear_kernels():
+                self._adopt_linear_kernels(check)
             if self._may_fix_shapes():
                 self._fix_shapes(check)
             if may_compile(self._options, self._spec, self.device):
@@ -146,6 +150,25 @@ class DeviceModel(ABC):
     def _train_plainly(self) -> None:
         """Switch all fast paths off."""
         self.blocks.discard_compiled()
+        self._use_linear_kernels(False)
+
+    def _may_use_linear_kernels(self) -> bool:
+        """Triton compiles them, so they are off for a user or a supervisor who has turned compiling off."""
+        is_wanted = self._options.compile is not False and self.device.type == "cuda"
+        return is_wanted and getattr(self._network, "has_linear_attention", False)
+
+    def _adopt_linear_kernels(self, check: Check) -> None:
+        if self.holds_on_any_rank(not has_varlen(self.device, self.dtype)):  # They need the same of a card.
+            return
+        name = "the kernels of flash-linear-attention"
+        self._on_prepare("compiling")
+        if check.attempt(name, self._start_compiler):
+            use = self._use_linear_kernels
+            check.adopt(FastPath(name, partial(use, True), partial(use, False)))
+            record_compiled_code()
+
+    def _use_linear_kernels(self, is_on: bool) -> None:
+        vars(self._network)["uses_linear_kernels"] = is_on
 
     def _may_fix_shapes(self) -> bool:
         return False
@@ -437,6 +460,7 @@ class DeviceModel(ABC):
         Frozen weights that do not fit in float32 change to bfloat16, which such a card can only emulate.
         """
         self.dtype, self.loss_scale = torch.float32, None
+        self._use_linear_kernels(False)
         self._converted = frozen = FrozenWeights(self._module)
         frozen.prepare_for_float32()
         self._forget()
@@ -465,7 +489,7 @@ class DeviceModel(ABC):
 
 
 def may_compile(options: DeviceOptions, spec: ModelSpec, device: torch.device) -> bool:
-    """Return whether to try compiling. Unasked, only attention models are, since torch unrolls the loops of others."""
+    """Return whether to try compiling. Unasked, recurrent models are not, since torch unrolls their loops."""
     if options.compile is not None:
         return options.compile
     return device.type in SELF_COMPILING and can_isolate(spec.config)

@@ -366,7 +366,7 @@ class Learner(DeviceModel):
             packer = self._packer(has_positions=True, is_varlen=True)
             self.packer = packer._replace(is_varlen=False)  # The plain pass has the same row, with a mask.
             use_varlen = partial(setattr, self, "packer", packer)
-            check.adopt(FastPath("variable-length attention", use_varlen, self._train_plainly))
+            check.adopt(FastPath("variable-length attention", use_varlen, partial(setattr, self, "packer", None)))
         if self.packer is None and self._may_capture and has_positions == self._has_examples:
             self.packer = self._packer(has_positions=has_positions, is_varlen=False)
         if self.packer is not None and self._may_capture:

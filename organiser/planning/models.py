@@ -34,8 +34,8 @@ from atoll.protocol.rules.tables.state_section import MAX_LAYERS
 
 PARAMETERS = (10_000, 2**40)
 MAX_WIDTH = 1 << 20
-_COUNTED = ("lora_targets", "lora_tokens", "added_rows", "multimodal")
-"""The further fields of ``[model]`` that change the number of parameters."""
+_COUNTED = ("lora_targets", "lora_tokens", "added_rows", "multimodal", "quantize_experts")
+"""The further fields of ``[model]`` that change the number of parameters, or their size."""
 
 
 def shape_of(

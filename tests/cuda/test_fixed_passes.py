@@ -1,6 +1,8 @@
 """Packed passes, replayed as graphs, have the gradient of the plain ones, or are refused."""
 
+import inspect
 from dataclasses import replace
+from types import SimpleNamespace
 from unittest import mock
 
 import numpy as np
@@ -12,7 +14,8 @@ from atoll.node.models import varlen
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import InnerConfig
 from atoll.node.models.data_config import DataConfig
-from atoll.node.models.huggingface import hf_network
+from atoll.node.models.huggingface import hf_loading, hf_network, hybrid
+from atoll.node.training import device_model
 from atoll.node.training.fitting import fit_device
 from atoll.node.training.learner import Learner
 from atoll.node.training.options import DeviceOptions
@@ -35,7 +38,7 @@ def model_of(family, folder, **settings):
     return pinned(tiny_models.write_model(folder / "model", family, **settings), lora_rank=4, context=CONTEXT)
 
 
-def learner_of(model, samples=CHATS, device=CUDA, micro_batch=3, **changes):
+def learner_of(model, samples=CHATS, device=CUDA, micro_batch=3, compile=False, **changes):
     spec, inner, said = spec_of(model), InnerConfig(optimizer="adamw", batch=micro_batch, warmup=0), []
     fit = fit_device(spec, inner, device, has_graphs=True)
     weights = spec.initial()
@@ -48,7 +51,7 @@ def learner_of(model, samples=CHATS, device=CUDA, micro_batch=3, **changes):
         samples,
         weights,
         device=device,
-        options=DeviceOptions(has_fixed_shapes=True),
+        options=DeviceOptions(compile=compile, has_fixed_shapes=True),
         fit=replace(fit, settings=replace(fit.settings, **changes)),
         data=None if samples is PLAIN_TEXT else DataConfig.model_construct(packing="single"),
         on_notice=said.append,
@@ -155,6 +158,37 @@ def test_a_model_that_ignores_the_boundaries_is_noticed(tmp_path):
         learner = learner_of(model_of("stablelm", tmp_path))
     assert ["without variable-length attention" in line for line in learner.said] == [True]
     assert_is_like_the_cpu(learner, batches_of(CHATS)[:2])
+
+
+@pytest.mark.slow
+@pytest.mark.long_after(1)
+@pytest.mark.parametrize("factor", [-1.0, 1.0], ids=["wrong", "right"])
+def test_the_kernels_of_linear_attention_are_adopted_only_if_they_agree(factor, tmp_path):
+    with hf_loading._loading():
+        from transformers.models.qwen3_next.modeling_qwen3_next import torch_chunk_gated_delta_rule
+    calls = []
+
+    def kernel(query, *arguments, **options):
+        calls.append(query.device.type)
+        output, state = inspect.unwrap(torch_chunk_gated_delta_rule)(query, *arguments, **options)
+        return factor * output, state
+
+    with hf_loading._loading():
+        model = pinned(tiny_models.write_any_model(tmp_path, "qwen3_5_text"), lora_rank=4, context=CONTEXT)
+    card.replace("bfloat16")
+    library = SimpleNamespace(import_module=lambda _: SimpleNamespace(chunk_gated_delta_rule=kernel))
+    with (
+        mock.patch.object(hybrid, "importlib", library),
+        mock.patch.object(device_model, "check_compiler"),
+        mock.patch.object(Learner, "_compile_if_it_pays"),
+    ):
+        learner = learner_of(model, micro_batch=1, compile=None, has_graphs=False)
+        calls.clear()
+        assert_is_like_the_cpu(learner, batches_of(CHATS)[:1])
+    refusal = "without the kernels of flash-linear-attention, because such a pass disagrees"
+    assert [refusal in line for line in learner.said] == ([True] if factor < 0 else []), learner.said
+    assert learner.packer.is_varlen
+    assert set(calls) == (set() if factor < 0 else {"cuda"})
 
 
 def test_a_model_that_waits_for_the_card_is_not_captured(tmp_path):

@@ -15,7 +15,7 @@ from atoll.node.islands.encoding import codecs_torch, selftest
 from atoll.node.models.transformer import SwiGLU
 from atoll.node.runtime.checks import benchmark
 from atoll.node.sizing import shape
-from atoll.node.training import device
+from atoll.node.training import device, device_model
 from atoll.node.training.fitting import cap_allocator, fit_device
 from atoll.node.training.options import DeviceOptions
 from atoll.protocol.base.errors import ResourceError
@@ -173,6 +173,38 @@ def test_qlora_of_a_whole_model_fits(name, gigabytes, tmp_path):
     print(f"{name}: {work.reserved / 1e9:.1f} GB reserved, {learner.fit.memory.total / 1e9:.1f} GB calculated")
     assert learner.settings == learner.fit.settings
     assert work.reserved <= learner.fit.memory.total <= limit
+
+
+@pytest.mark.skipif(UNMASKED != FLASH, reason="the kernels need an RTX 30 or later")
+def test_a_hybrid_is_compiled_and_replayed_with_the_kernels_of_linear_attention(tmp_path):
+    said = []
+    layers = {"num_hidden_layers": 2, "layer_types": ["linear_attention", "full_attention"]}
+    model = current_models.new_run("Qwen3.5-0.8B", tmp_path / "model", **layers)
+    with steps.without_tuning():
+        learner = steps.new_learner(model, 1, compile=True, is_fixed=True, is_packed=True, on_notice=said.append)
+    assert (said, learner.packer.is_varlen) == ([], True)
+    assert any("gated_delta_rule" in name for name in launches())
+    work = steps.counted(steps.step_of(learner))
+    assert (work.launches("cudaGraphLaunch"), learner.blocks.is_compiled, learner.blocks.misses) == (2, True, 0)
+    assert work.reserved <= learner.fit.memory.total
+
+
+@pytest.mark.skipif(UNMASKED != FLASH, reason="the kernels need an RTX 30 or later")
+@pytest.mark.parametrize("is_fixed", [False, True], ids=["eager", "graphs"])
+def test_a_hybrid_takes_the_host_time_of_an_attention_model(is_fixed, tmp_path, monkeypatch):
+    monkeypatch.setattr(device_model, "SHORT_RUN", float("inf"))
+    counts = []
+    for name in ("Qwen3-0.6B", "Qwen3.5-0.8B"):
+        model = current_models.new_run(name, tmp_path / name).model_copy(update={"context": 1024})
+        with steps.without_tuning():
+            options = {"compile": None, "is_fixed": is_fixed, "is_packed": True, "is_batch_variable": True}
+            learner = steps.new_learner(model, 2, **options)
+            work = steps.counted(steps.step_of(learner))
+        print(f"{name}: {1000 * work.cpu_seconds:.0f} ms, {work.reserved / 1e9:.1f} GB")
+        assert work.reserved <= learner.fit.memory.total
+        counts.append(work.launches())
+        del learner
+    assert counts[1] <= 1.2 * counts[0]
 
 
 MAMBA_STEP = """

@@ -130,6 +130,19 @@ def quantizing_nothing():
         yield
 
 
+@contextlib.contextmanager
+def without_tuning():
+    """Let Triton compile only the first variant of each kernel. On this card, all of them would take the same time."""
+    from triton.runtime.autotuner import Autotuner
+
+    prune = Autotuner.prune_configs
+    with (
+        mock.patch.object(Autotuner, "prune_configs", lambda tuner, arguments: prune(tuner, arguments)[:1]),
+        mock.patch.object(Autotuner, "_bench", return_value=[1.0] * 3),
+    ):
+        yield
+
+
 def new_learner(
     model, batch, *, compile=False, is_fixed=False, optimizer="adamw", on_notice=print, has_examples=False, **fitting
 ):

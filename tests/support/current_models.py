@@ -1,5 +1,7 @@
 """The sizes of the language models in the guide's table, as a ``config.json`` would state them."""
 
+import json
+
 SIZES = (
     "hidden_size",
     "intermediate_size",
@@ -52,8 +54,6 @@ RANK = 16
 
 def new_run(name, folder, base_dtype=None, **changes):
     """Return the ``[model]`` table that a new LoRA run gets. The weights that it pins are those of another model."""
-    import json
-
     from atoll.node.models.config import read_model_table
     from atoll.organiser.drafts.model_pins import new_model_settings, pin_model
 

@@ -7,6 +7,7 @@ import torch
 WORDS = ["reef", "tide", "lagoon", "sailor", "watches", "crosses", "finds", "quiet", "small", "island", "boat", "the"]
 VOCAB = 300
 POSITIONS = 64
+HYBRID_LAYERS = ("linear_attention", "conv")
 
 
 def sentences(count, seed=0):
@@ -59,6 +60,8 @@ def any_config(family, **more):
     """Return a tiny configuration of almost any family, with a window of 5 tokens where it can have one."""
     import transformers
 
+    from atoll.node.models.isolation import HYBRID
+
     kind = transformers.CONFIG_MAPPING[family]
     if "text_config" in kind.sub_configs:
         default = kind()
@@ -78,6 +81,14 @@ def any_config(family, **more):
     if "sliding_attention" in (getattr(default, "layer_types", None) or ()) and "layer_types" in fields:
         kinds = ["sliding_attention", "full_attention"]
         sizes["layer_types"] = [kinds[number % 2] for number in range(more.get("num_hidden_layers", 2))]
+    other = next((kind for kind in getattr(default, "layer_types", None) or () if kind in HYBRID_LAYERS), None)
+    if "conv_L_cache" in fields:  # LFM2 has only attention by default.
+        other = "conv"
+    if other and family in HYBRID:
+        kinds = [other, "full_attention"]
+        sizes["layer_types"] = [kinds[number % 2] for number in range(more.get("num_hidden_layers", 2))]
+        sizes |= {"linear_key_head_dim": 16, "linear_value_head_dim": 16}
+        sizes |= {"linear_num_key_heads": 2, "linear_num_value_heads": 2, "num_dense_layers": 1}
     return kind(**{key: value for key, value in sizes.items() if key in fields} | more)
 
 

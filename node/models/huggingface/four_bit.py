@@ -1,8 +1,8 @@
 """Holds a frozen model in NF4 (arXiv:2305.14314), with the kernels of bitsandbytes.
 
 transformers quantizes only linear layers, and only from unquantized files. Here it loads a model as usual, undoing any
-FP8 or MXFP4, and each weight is quantized at the moment at which it would enter the model. The RAM thus holds one weight
-at a time. The linear layers get the same bits as with ``BitsAndBytesConfig``.
+FP8 or MXFP4, and each weight is quantized at the moment at which it would enter the model. The RAM thus holds one
+weight at a time. The linear layers get the same bits as with ``BitsAndBytesConfig``.
 """
 
 import contextlib
@@ -105,7 +105,7 @@ def _quantized(values: Tensor, device: torch.device, *, is_transposed: bool) -> 
 class PackedExperts(nn.Module):
     """One matrix of all experts of a layer, in pieces of whole experts. Only one piece is dequantized at a time.
 
-    The parametrization of bitsandbytes would dequantize all experts, and autograd would keep them for the backward pass.
+    With the parametrization of bitsandbytes, autograd would keep all of them dequantized for the backward pass.
     """
 
     def __init__(self, values: Tensor, device: torch.device, *, is_transposed: bool) -> None:

@@ -6,6 +6,7 @@ import importlib.util
 import math
 import os
 import re
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -318,6 +319,19 @@ def _with_variable(name: str, value: str) -> Iterator[None]:
 
 
 @contextlib.contextmanager
+def _without_linear_kernels() -> Iterator[None]:
+    """Keep transformers from importing flash-linear-attention, which takes seconds, and warns without a GPU."""
+    is_hidden = "fla" not in sys.modules
+    if is_hidden:
+        sys.modules["fla"] = None  # type: ignore[assignment]
+    try:
+        yield
+    finally:
+        if is_hidden:
+            del sys.modules["fla"]
+
+
+@contextlib.contextmanager
 def _loading() -> Iterator[None]:
     """Keep transformers quiet and offline, and report what it rejects in one line."""
     from transformers.utils import logging
@@ -325,7 +339,8 @@ def _loading() -> Iterator[None]:
     logging.set_verbosity_error()
     logging.disable_progress_bar()
     try:
-        with _with_variable("USE_HUB_KERNELS", "NO"):  # In a user's program, atoll.hub_code does not apply.
+        # In a user's program, atoll.hub_code does not apply.
+        with _with_variable("USE_HUB_KERNELS", "NO"), _without_linear_kernels():
             yield
     except AtollError, MemoryError, torch.OutOfMemoryError:  # The last one concerns the device, not the host.
         raise

@@ -12,7 +12,7 @@ from atoll.protocol.base.errors import ConfigError
 from atoll.protocol.diloco.initial_weights import TensorSpec
 
 from ..device_batch import DeviceBatch, select
-from ..isolation import NEED_MASK, is_isolating
+from ..isolation import NEED_MASK, is_hybrid, is_isolating
 from ..network import Balancing, ChunkedHead, NextLogits, Outputs, chunk_rows, groups_cost_memory, linear_head, views_of
 from ..varlen import Boundaries, attend_within
 from .attention_sinks import attend_with_sinks, use_sink_attention
@@ -22,6 +22,7 @@ from .hf_loading import (
     trained_parameters,
     unsuitable_transformers,
 )
+from .hybrid import KERNELS, POSITIONS, equip_hybrid
 from .tensor_kinds import tensor_kinds
 from .token_rows import CHANGES
 
@@ -38,6 +39,8 @@ class HFNetwork(nn.Module):
     """
 
     logits_at_once: int | None = None
+    uses_linear_kernels = False
+    """Whether linear attention is computed by flash-linear-attention, which needs a GPU and a C compiler."""
 
     def __init__(
         self,
@@ -50,6 +53,7 @@ class HFNetwork(nn.Module):
         super().__init__()
         self._balancing = balancing if has_balancing_loss(model) else None
         equip(model)
+        self.has_linear_attention = equip_hybrid(model)
         self.named = views_of(tensors, flat)
         self._device, self._settings = flat.device, model.config.to_dict()
         use_views(model, self.named)
@@ -74,6 +78,8 @@ class HFNetwork(nn.Module):
 
     def _options(self, batch: DeviceBatch) -> dict[str, Any]:
         options = position_inputs(self._settings, batch.positions)
+        if self.uses_linear_kernels:
+            options[KERNELS] = True
         if batch.boundaries is None:
             return options
         # transformers hands on a mask of four dimensions as it is, and would otherwise build one of time² elements.
@@ -278,7 +284,7 @@ def position_inputs(settings: Mapping[str, Any], positions: Tensor | None) -> di
     if positions is None:
         return {}
     if is_isolating(settings):
-        return {"position_ids": positions.clamp(min=0)}
+        return {"position_ids": positions.clamp(min=0)} | ({POSITIONS: positions} if is_hybrid(settings) else {})
     if (positions[:, 1:] == 0).any():
         raise ConfigError(
             f"the architecture {settings['model_type']!r} would let the examples of one sequence influence each other; "

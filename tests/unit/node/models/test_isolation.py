@@ -136,7 +136,12 @@ def attend_within(query, key, value, boundaries, scale, window):
 @pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     ("family", "more"),
-    [("mamba", {}), ("lfm2", {"layer_types": ["conv", "full_attention"]}), ("bloom", {}), ("falcon", {"alibi": True})],
+    [
+        ("mamba", {}),
+        ("jamba", {"attn_layer_period": 2, "attn_layer_offset": 1, "use_mamba_kernels": False}),
+        ("bloom", {}),
+        ("falcon", {"alibi": True}),
+    ],
 )
 def test_other_architectures_refuse_packed_batches_and_accept_padded_ones(family, more):
     model = model_of(family, **more)

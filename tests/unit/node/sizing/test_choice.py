@@ -2,7 +2,6 @@
 
 import functools
 import json
-from dataclasses import replace
 from itertools import product
 
 import pytest
@@ -175,8 +174,8 @@ def test_doctor_and_trainers_agree_on_a_memory_limit(machine, kind, precision, s
 
 
 @pytest.mark.usefixtures("machine")
-def test_a_4_bit_mixture_with_unquantized_experts_is_refused_before_its_download_with_the_reason(tmp_path):
-    shape = replace(ModelShape.from_hf_config(QWEN3_30B, 2048).with_lora(16, "nf4"), quantizes_experts=False)
+def test_a_4_bit_mixture_of_experts_is_refused_before_its_download_with_the_reason(tmp_path):
+    shape = ModelShape.from_hf_config(QWEN3_30B, 2048).with_lora(16, "nf4")
     survey = Survey(gpus=(Card("cuda:0", "Card", 24 * GB, 24 * GB, "bfloat16"),))
     refusal, *_ = resources.assess(manifest_of("demo"), shape, NodeOptions(""), tmp_path, survey).findings
     assert (refusal.check, refusal.status) == ("device memory", "error")

@@ -160,8 +160,8 @@ def test_the_experts_of_a_4_bit_mixture_are_whole_on_every_device(shards):
     shape = ModelShape.from_hf_config(QWEN3_30B, 2048)
     assert shape.total == pytest.approx(30.5e9, rel=0.01)
     shape, settings = shape.with_lora(16, "nf4"), Settings(shards=shards)
-    assert device_memory(shape, settings).frozen == pytest.approx(16.7e9, rel=0.01)
-    assert device_memory(replace(shape, quantizes_experts=False), settings).frozen == pytest.approx(59.7e9, rel=0.01)
+    assert device_memory(shape, settings).frozen == pytest.approx(59.7e9, rel=0.01)
+    assert device_memory(replace(shape, quantizes_experts=True), settings).frozen == pytest.approx(16.7e9, rel=0.01)
 
 
 @pytest.mark.slow
