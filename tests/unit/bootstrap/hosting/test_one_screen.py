@@ -18,7 +18,8 @@ from atoll.organiser.tuning.tuning import tune
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
 from atoll.protocol.status import recruiting
-from tests.support.hosting import corpus
+from tests.support.fake_router import FakeRouter
+from tests.support.hosting import corpus, free_port
 
 from ...organiser.planning.surveys import Home, planned, survey_of
 
@@ -132,7 +133,7 @@ def test_a_run_with_a_link_fits_a_screen(say):
 
 
 @pytest.mark.slow
-def test_a_small_fine_tune_fits_a_screen_and_gets_no_useless_advice(say):
+def test_a_small_fine_tune_fits_a_screen_and_gets_no_useless_advice(say, host, monkeypatch):
     from tests.support.tiny_chat import write_chat_model
 
     write_chat_model(Path("model"))
@@ -150,6 +151,11 @@ def test_a_small_fine_tune_fits_a_screen_and_gets_no_useless_advice(say):
     assert "loading transformers" in printed
     fields, _ = json.JSONDecoder().raw_decode(printed)
     assert fields["explanation"].startswith("the nodes wait for each average")
+
+    FakeRouter(monkeypatch)  # The README's command hosts from home.
+    ports = "--listen", host.port, "--http", f"*:{free_port()}"
+    at_home = host(*options.split()[:-2], "--upnp", *ports, state="home", is_first=False)
+    check_first_screen(at_home.err + at_home.out)
 
 
 @pytest.mark.slow
