@@ -110,7 +110,7 @@ class Learners:
         self._weights = np.tile(start, (trial.peers, 1))
         self._inner_steps = trial.inner_steps
         settings = tables.model, tables.inner, trial.inner_steps, trial.rounds, samples
-        self._learners = [Learner(*settings, weights, device="cpu") for weights in self._weights]
+        self._learners = [Learner(*settings, weights, device="cpu", data=tables.data) for weights in self._weights]
 
     def step(self, units: np.ndarray, step: int) -> None:
         for learner, own in zip(self._learners, units, strict=True):
@@ -165,17 +165,14 @@ def commit(observer: Replica, peers: list[Replica], frozen: Floats, entry: Entry
     observer.apply(commit_body(observer, 0, number, members, averages), NO_DIGEST, averages)
 
 
-def train(trial: Trial, manifest: Manifest) -> float:
-    """Return the held-out loss at the end of a trial."""
-    tables = Tables.of(manifest.model_dump())
-    spec = spec_of(tables.model)
-    samples = open_samples(tables.data, spec)
-    state = GlobalState.fresh(manifest.layout, spec.initial())
+def run_rounds(trial: Trial, manifest: Manifest, tables: Tables, samples: Samples) -> Iterator[Floats]:
+    """Train the first sample units in their order, and yield the global weights after each round."""
+    state = GlobalState.fresh(manifest.layout, spec_of(tables.model).initial())
     trainers = (Learners if trial.pretrained else Stacked)(trial, tables, samples, state.params)
     replica = functools.partial(Replica, manifest, manifest.layout, get_codec(manifest.codec.format), state)
     observer = replica()
     peers = [replica(residual=np.zeros_like(state.params)) for _ in range(trial.peers)]
-    entry = Entry(trial.inner_steps, trial.inner_steps * trial.batch * CONTEXT, 0)
+    entry = Entry(trial.inner_steps, trial.inner_steps * trial.batch * tables.model.context, 0)
     delay = min(manifest.round.overlap, trial.inner_steps // 4)
     units = np.arange(trial.rounds * trial.inner_steps * trial.peers * trial.batch).reshape(
         -1, trial.peers, trial.batch
@@ -195,8 +192,16 @@ def train(trial: Trial, manifest: Manifest) -> float:
         train_until(step + delay)
         commit(observer, peers, frozen, entry, number)
         trainers.move(state.params - frozen)  # Later steps are carried over, as with round.merge = "carry".
+        yield state.params
+
+
+def train(trial: Trial, manifest: Manifest) -> float:
+    """Return the held-out loss at the end of a trial."""
+    tables = Tables.of(manifest.model_dump())
+    samples = open_samples(tables.data, spec_of(tables.model))
+    *_, weights = run_rounds(trial, manifest, tables, samples)
     most = VALIDATION_TOKENS if trial.pretrained else None
-    return Evaluator(tables.model, tables.data, samples=samples, max_tokens=most).loss(state.params)
+    return Evaluator(tables.model, tables.data, samples=samples, max_tokens=most).loss(weights)
 
 
 def cached_loss(file: Path | None, trial: Trial) -> float:

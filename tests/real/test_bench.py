@@ -18,6 +18,7 @@ from ..support.slowness import scaled
 pytestmark = [pytest.mark.cold, pytest.mark.real]
 ROOT = Path(__file__).parents[2]
 TINY = {
+    "against_trl": ("--examples 32 --held-out 4", "sys.argv += ['--model', MODEL, '--json', MODEL + '.json']"),
     "ageing": ("--commits 20 40 --repeats 1 --polls 1", "from bench.ageing import command as bench"),
     "api.against_hivemind": ("--rounds 2", ""),
     "api.step": ("--parameters 1000 --steps 5", ""),
@@ -194,7 +195,7 @@ def test_a_benchmark_runs(command: str, tmp_path: Path, monkeypatch: pytest.Monk
         pytest.skip("needs root and iproute2")
     if (program := {"web": "chromium", "simulated_gpu": "c++"}.get(module)) and not shutil.which(program):
         pytest.skip(f"needs {program}")
-    if module in ("finetune", "data.reading"):
+    if module in ("against_trl", "finetune", "data.reading"):
         monkeypatch.setattr(tiny_models, "POSITIONS", 128)
         tiny_models.write_model(tmp_path / "model")
         (tmp_path / "model" / "chat_template.jinja").write_text(TEMPLATE)
