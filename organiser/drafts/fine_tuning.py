@@ -9,7 +9,6 @@ from typing import Any
 
 from atoll.node.data.tokens import plain_template
 from atoll.node.models.catalog import spec_of
-from atoll.node.sizing.shape import ModelShape
 from atoll.organiser.data.pinning import collecting
 from atoll.organiser.data.survey import Survey
 from atoll.protocol.base.units import format_count, several
@@ -21,7 +20,6 @@ from .draft import Draft
 from .examples import Examples
 from .model_continued import earlier_rehearsal, lowered_rates
 from .model_turns import new_run
-from .recipe import recipe
 from .summaries import Notes
 from .tables import Tables, as_tables
 
@@ -122,18 +120,6 @@ def with_tuning_rates(manifest: Manifest, draft: Draft, survey: Survey | None) -
         return manifest, draft
     rates = lowered_rates(draft.own_values, draft.lr)
     return manifest.replace(**as_tables(rates)), draft.with_better_defaults(rates)
-
-
-def with_rehearsal_rate(manifest: Manifest, draft: Draft, peers: int | None) -> Manifest:
-    """Return a new run with the rate of its recipe. That was chosen before the counted data decided on rehearsal."""
-    has_own_rate = draft.lr is not None or "inner.adamw_lr" in draft.values
-    if has_own_rate or "rehearsal" not in manifest.data or not manifest.round_tokens:
-        return manifest
-    sized = Draft.from_manifest(manifest, own=["inner.batch"])
-    tokens = round(manifest.round_tokens * manifest.budget.rounds)
-    peers = manifest.round.nodes or peers or manifest.round.quorum
-    values = recipe(ModelShape.from_manifest(manifest), sized, tokens, peers)
-    return manifest.replace(inner={"adamw_lr": values["inner.adamw_lr"]})
 
 
 def padding_warnings(tokens: int | None, fill: float) -> list[str]:

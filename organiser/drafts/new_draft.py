@@ -137,7 +137,6 @@ def _draft_of(given: Draft, name: str) -> DraftFile:
     manifest, draft = fine_tuning.with_tuning_rates(manifest, draft, survey)
     manifest, draft = _with_continued_recipe(manifest, draft)
     manifest, data_notes = fine_tuning.with_data_fields(manifest, draft, survey)
-    manifest = fine_tuning.with_rehearsal_rate(manifest, draft, lanes)
     check_kept(draft, manifest)
     manifest = with_own_keys(manifest, draft.own, has_rate=draft.lr is not None)
     tables = Tables.of(manifest.model_dump())

@@ -43,7 +43,6 @@ class Outline:
         density: That of the ``sparse`` codec.
         delay: The rounds for which the nodes train on before an average arrives.
         has_overlap: Whether the nodes may train during a round.
-        is_rehearsing: Whether the run has ``data.rehearsal``.
         is_after_text: Whether these steps fine-tune on examples, in a run that has trained on text before.
     """
 
@@ -59,7 +58,6 @@ class Outline:
     density: int = KEPT
     delay: float = 0.0
     has_overlap: bool = False
-    is_rehearsing: bool = False
     is_after_text: bool = False
 
     @classmethod
@@ -95,7 +93,6 @@ class Outline:
             density=manifest.codec.density,
             delay=tuning.delay,
             has_overlap=rules.overlap > 0,
-            is_rehearsing="rehearsal" in manifest.data,
             is_after_text=is_after_text,
         )
 
@@ -141,7 +138,7 @@ def derive(shape: ModelShape, run: Outline) -> dict[str, Scalar]:
 def _inner(shape: ModelShape, run: Outline) -> dict[str, Scalar]:
     inner = scaling.schedule(run.steps)
     if alpha := scaling.lora_alpha(run.model):
-        inner["adamw_lr"] = scaling.lora_rate(shape.frozen, alpha, run.steps, is_rehearsing=run.is_rehearsing)
+        inner["adamw_lr"] = scaling.lora_rate(shape.frozen, alpha, run.steps, run.peers)
     elif run.is_pretraining:
         rates = scaling.learning_rates(shape, run.tokens, run.steps, run.optimizer)
         if run.optimizer == MUON.name:
@@ -212,7 +209,6 @@ def recipe(shape: ModelShape, draft: Draft, tokens: int | None, peers: int) -> d
         density=draft.codec.density,
         delay=tuning.get("delay", 0.0),
         has_overlap=has_overlap,
-        is_rehearsing=draft.data.rehearsal is not None,
     )
     return {"inner.batch": batch, "round.inner_steps": round_steps, **derive(shape, run)}
 

@@ -127,6 +127,8 @@ USUAL_LORA_RATE = 2e-4
 SWEPT_LORA_RATES = (1.5e9, 1e-3), (8e9, 3e-4)
 """The best rates for models up to the first and from the second size (tinker-cookbook, hyperparam_utils.py)."""
 SWEPT_ALPHA = 32
+FULL_RATE_STEPS = 70
+"""LoRA keeps the swept rate for so many steps times the peers (``python -m bench.against_trl``)."""
 SHORT_LORA_STEPS = 2000
 """LoRA with fewer steps takes the plain mean of the peers, because outer momentum made it overfit small data."""
 
@@ -273,8 +275,8 @@ def muon_rate(adamw_rate: float) -> float:
     return round(7 * adamw_rate, 6)
 
 
-def lora_rate(parameters: int, alpha: float, steps: float, *, is_rehearsing: bool = False) -> float:
-    """Return AdamW's peak rate for adapters on a model of this size."""
+def lora_rate(parameters: int, alpha: float, steps: float, peers: int) -> float:
+    """Return AdamW's peak rate for adapters on a model of this size, if each of the peers takes so many steps."""
     (small, highest), (large, lowest) = SWEPT_LORA_RATES
     # Interpolate between the two swept sizes on logarithmic scales: 3B parameters get about 6e-4.
     size = min(max(parameters, small), large)
@@ -287,9 +289,8 @@ def lora_rate(parameters: int, alpha: float, steps: float, *, is_rehearsing: boo
         momentum = Manifest.SUGGESTED["outer"]["momentum"]
         return _rounded(max(swept * (1 - momentum), USUAL_LORA_RATE))
     # The sweep had large steps. The noise of small ones adds up with the square root of their number.
-    # Rehearsal undoes its harm, so such a run keeps the full rate for longer.
-    undiminished_steps = TUNING_STEPS if is_rehearsing else FEW_STEPS
-    noise_factor = math.sqrt(min(undiminished_steps / steps, 1))
+    # Each peer normalises its own noisy gradient, so their mean is shorter by the square root of the peers.
+    noise_factor = math.sqrt(min(FULL_RATE_STEPS * peers / steps, 1))
     return _rounded(max(swept * noise_factor, lowest))
 
 

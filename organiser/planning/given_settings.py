@@ -221,7 +221,6 @@ def learning_rates(draft: Draft, prediction: Prediction, *, is_on_examples: bool
         peers=prediction.replicas,
         is_pretraining=scaling.is_pretraining(model),
         own=inputs | {f"inner.{key}": value for key, value in rates.items()},
-        is_rehearsing=job.rehearsal.share > 0,
     )
     derived = {key.removeprefix("inner."): value for key, value in derive(job.shape, run).items()}
     chosen: dict[str, Any] = INNER | scaling.inner_defaults(model) | derived | rates

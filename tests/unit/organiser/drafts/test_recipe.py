@@ -213,7 +213,7 @@ def test_a_plan_a_draft_and_a_swarm_make_the_same_small_run(capsys, tmp_path, mo
         assert (tables["data"]["packing"], tables["model"]["context"], tables["inner"]["batch"]) == ("single", 1024, 2)
         assert (rules["nodes"], rules["quorum"], rules["inner_steps"], rules.get("overlap", 0)) == (4, 2, 10, 0)
         assert (tables["outer"]["lr"], tables["outer"]["momentum"]) == (1, 0)
-        assert tables["inner"]["adamw_lr"] == pytest.approx(6.7e-4, rel=0.1)
+        assert tables["inner"]["adamw_lr"] == 1e-3
 
 
 @pytest.mark.slow

@@ -114,24 +114,26 @@ def test_a_swarm_that_has_time_for_more_stops_at_the_limit_of_epochs(make):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["manifest new", "plan", "swarm"])
-def test_rehearsal_raises_the_rate_unless_one_is_given(make, command):
-    def made(share=None, lr=None):
+def test_the_rate_follows_the_nodes_unless_one_is_given(make, command):
+    def made(nodes, lr=None):
         if command == "swarm":
-            draft = read_flags({"model": "chat", "lora": 2, "data": ["chats"], "rehearse": share, "lr": lr})
-            return template(SwarmOptions(nodes=2, draft=replace(draft, epochs=20)))
-        options = [f"--{name} {value}" for name, value in {"rehearse": share, "lr": lr}.items() if value]
-        make(f"{command} {LORA} --nodes 2 --epochs 20 {' '.join(options)}")
+            draft = read_flags({"model": "chat", "lora": 2, "data": ["chats"], "lr": lr})
+            return template(SwarmOptions(nodes=nodes, draft=replace(draft, epochs=40)))
+        make(f"{command} {LORA} --nodes {nodes} --epochs 40 {f'--lr {lr}' if lr else ''}")
         return read_draft("run.toml", digest=False)
 
-    def expected(manifest, is_rehearsing):
-        steps = 20 * epoch_of(manifest).tokens / (2 * step_tokens(manifest))
-        return pytest.approx(scaling.lora_rate(1, 4, steps, is_rehearsing=is_rehearsing), rel=0.02)
+    manifest = made(4)
+    steps = 40 * epoch_of(manifest).tokens / (4 * step_tokens(manifest))
+    assert manifest.inner["adamw_lr"] == pytest.approx(scaling.lora_rate(1, 4, steps, 4), rel=0.02)
+    assert manifest.inner["adamw_lr"] > 1.3 * scaling.lora_rate(1, 4, steps, 2)
+    assert made(2, lr=1.23e-4).inner["adamw_lr"] == 1.23e-4
 
-    rehearsing, plain = made(), made(share="0")
-    assert rehearsing.inner["adamw_lr"] == expected(rehearsing, True)
-    assert plain.inner["adamw_lr"] == expected(plain, False)
-    assert rehearsing.inner["adamw_lr"] > 1.1 * plain.inner["adamw_lr"]
-    assert made(lr=1.23e-4).inner["adamw_lr"] == 1.23e-4
+
+@pytest.mark.parametrize(
+    ("steps", "peers", "rate"), [(140, 2, 1e-3), (250, 4, 1e-3), (750, 4, 6.11e-4), (1999, 2, 3e-4)]
+)
+def test_the_rate_of_adapters_falls_with_the_steps_for_each_node(steps, peers, rate):
+    assert scaling.lora_rate(135_000_000, 16, steps, peers) == rate
 
 
 @pytest.mark.slow
