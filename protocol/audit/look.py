@@ -38,6 +38,8 @@ MOST_DEMANDED = 2.0
 """A higher z never counts against a member. Honest work with AdamW or LoRA can stay far below its prediction."""
 GENERAL_SIGNAL = 5.5
 """The findability times the root of the rows from which honest work is reliably aligned, such as 1 with 32 rows."""
+TOLERANCE = 0.9
+"""The share of its prediction that a large claim is held to. Honest work usually exceeds the whole of it."""
 CLEAREST = 0.95
 """The highest separation that is believed of an ordinary member. Nearer to 1, chance would inflate a large claim's."""
 
@@ -180,11 +182,8 @@ class Standard:
         # This is what a member with an ordinary number of these very rows would show.
         ordinary = min(proven_level * diluted(look.predicted / look.highest_z, 1 / look.multiple), CLEAREST)
         overstated = ordinary / look.multiple * look.highest_z  # Its other rows look like controls.
-        provable = overstated
-        if look.can_show_multiple:
-            # What keeps the witnesses below their prediction does not average out in a larger batch. It hides the rows
-            # of a large claim even more, so the level counts twice.
-            provable = proven_level * diluted(ordinary, look.multiple) * look.highest_z
+        honest = TOLERANCE * diluted(ordinary, look.multiple) * look.highest_z
+        provable = honest if look.can_show_multiple else overstated
         return cls(level * look.predicted, provable, must_align, overstated)
 
     @property

@@ -74,13 +74,13 @@ def test_a_look_without_a_witness_or_a_prediction_says_nothing():
     assert evidence_of(np.random.default_rng(0), 1 / 8, findability=0.0) == 0
 
 
-def test_a_fast_member_is_not_suspected_where_even_ordinary_rows_are_hard_to_find():
-    look = Look(50, 6, 1.6, 7.8, 10.0, is_aligned_if_honest=True, highest_z=8.6, multiple=8)
-    standard = Standard.of(look, 0.62, [WITNESS])
+def test_a_fast_member_is_not_suspected_where_a_large_batch_hides_its_rows():
+    look = Look(50, 6, 0.5, 7.8, 10.0, is_aligned_if_honest=True, highest_z=8.6, multiple=8, can_show_multiple=False)
+    standard = Standard.of(look, 0.9, [WITNESS])
     findings = Findings(0)
     findings.weigh(look, standard, 1)
     assert findings.suspicion == 0
-    assert claim_evidence(look, standard) < 0
+    assert claim_evidence(look, standard) == 0
 
 
 def test_a_claim_that_no_look_settles_gives_way_to_routine_looks():
