@@ -240,4 +240,4 @@ def test_the_verdict_knows_the_epoch_of_a_plain_text(host):
     Path("book.txt").write_text("".join(f"Line {number} of a book.\n" for number in range(5000)))
     folder = host("--preset", "tiny", "--data", "book.txt", "--public-name", "127.0.0.1").server.folder
     size = Path("book.txt").stat().st_size
-    assert 0.8 * size < read_epoch(folder.path, Manifest.load(folder.manifest)) <= size
+    assert size <= read_epoch(folder.path, Manifest.load(folder.manifest)) < 1.01 * size
