@@ -175,6 +175,15 @@ def test_qlora_of_a_whole_model_fits(name, gigabytes, tmp_path):
     assert work.reserved <= learner.fit.memory.total <= limit
 
 
+def test_experts_in_4_bits_are_compiled(tmp_path):
+    said = []
+    with steps.quantizing_nothing():
+        model = current_models.new_run("gpt-oss-20b", tmp_path / "model", "nf4", num_hidden_layers=1)
+        learner = steps.new_learner(model, 1, compile=True, is_fixed=True, on_notice=said.append)
+    assert steps.counted(steps.step_of(learner)).launches("triton"), said
+    assert learner.blocks.misses == 0, said
+
+
 @pytest.mark.skipif(UNMASKED != FLASH, reason="the kernels need an RTX 30 or later")
 def test_a_hybrid_is_compiled_and_replayed_with_the_kernels_of_linear_attention(tmp_path):
     said = []

@@ -45,6 +45,10 @@ CASES = {
         "family": "llama", "model": {"lora_rank": 2, "base_dtype": "nf4"}, "inner": {"batch": 2},
         "precision": "bfloat16", "checkpointing": True, "tolerance": 0.2,
     },
+    "experts in 4 bits": {
+        "family": "qwen3_moe", "inner": {"batch": 2},
+        "model": {"lora_rank": 2, "base_dtype": "nf4", "quantize_experts": True},
+    },
 }  # fmt: skip
 
 
