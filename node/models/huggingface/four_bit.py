@@ -61,7 +61,7 @@ class Quantizer:
     @contextlib.contextmanager
     def intercepting(self) -> Iterator[None]:
         """Move each parameter that the model gets to the device, and quantize it if it was chosen."""
-        with register_module_parameter_registration_hook(self._take):
+        with register_module_parameter_registration_hook(self._take):  # type: ignore[arg-type]
             yield
 
     def _take(self, module: Any, name: str, values: nn.Parameter) -> nn.Parameter | None:
@@ -116,7 +116,8 @@ class PackedExperts(nn.Module):
         """The number of experts in each piece."""
         self.pieces = nn.ParameterList(_quantized(piece, device, is_transposed=is_transposed) for piece in pieces)
 
-    @torch.compiler.disable  # The rows of a piece depend on the routing.
+    # The rows of a piece depend on the routing.
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def forward(self, rows: Tensor, ends: Tensor) -> Tensor:
         """Apply each expert to its ``rows``, which are sorted by expert. ``ends`` says where those of each one end."""
         if torch.is_autocast_enabled(rows.device.type):

@@ -87,7 +87,8 @@ def _convolve_within(values: Tensor, weight: Tensor, bias: Tensor | None, positi
 
 
 def _rule(plain: Callable[..., Any], kernel: tuple[str, str]) -> Callable[..., Any]:
-    @torch.compiler.disable  # The compiler would unroll the loop over the chunks, again for each length.
+    # The compiler would unroll the loop over the chunks, again for each length.
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def compute(*tensors: Tensor, use_kernel: bool, **options: Any) -> Any:
         if use_kernel:
             return getattr(importlib.import_module(kernel[0]), kernel[1])(*tensors, **options)
