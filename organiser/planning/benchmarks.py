@@ -14,7 +14,7 @@ from atoll.organiser.drafts.tokenizer_choice import LARGE_PRESETS
 from atoll.protocol.base.errors import UsageError, why_unreadable
 
 from . import speed
-from .gpus import Gpu
+from .gpus import Gpu, find_gpu
 
 MAX_FILE = 1 << 20
 COMMAND = "atoll doctor --benchmark --json > FILE"
@@ -41,6 +41,14 @@ class Benchmark:
     def card(self) -> str:
         """The name of the device, without its memory and its driver."""
         return self.device.partition(" with ")[0]
+
+    @property
+    def gpu(self) -> Gpu | None:
+        """The measured card, or None if it is not listed."""
+        try:
+            return find_gpu(self.card, "benchmark")
+        except UsageError:
+            return None
 
     @property
     def finished(self) -> list[_Variant]:

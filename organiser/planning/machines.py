@@ -11,7 +11,7 @@ from atoll.protocol.base.errors import ManifestError, UsageError, why_unreadable
 from atoll.protocol.base.units import as_count
 from atoll.protocol.rules.manifest_file import read_toml
 
-from .benchmarks import read_benchmark
+from .benchmarks import Benchmark, read_benchmark
 from .gpus import GPUS, THROTTLED, Gpu, find_gpu
 from .units import read_bytes, read_rate
 
@@ -85,6 +85,11 @@ def _gpu(values: Mapping[str, Any], names: Mapping[str, str]) -> Gpu:
     benchmark = read_benchmark(Path(values["benchmark"]), names["benchmark"]) if "benchmark" in values else None
     if "gpu" in values:
         gpu = find_gpu(str(values["gpu"]), names["gpu"])
+        if benchmark is not None and (measured := benchmark.gpu) is not None and measured != gpu:
+            raise UsageError(
+                f"{names['benchmark']}: it has measured one {measured.name}, which says nothing about one {gpu.name}; "
+                "repeat the benchmark on that card, or leave one of the two out"
+            )
     elif "tflops" in values:
         gpu = replace(GPUS[DEFAULT_GPU], name="custom GPU", bandwidth=math.inf, watts=None, sustained=THROTTLED)
     elif benchmark is not None:
@@ -99,12 +104,19 @@ def _gpu(values: Mapping[str, Any], names: Mapping[str, str]) -> Gpu:
     return gpu if benchmark is None else benchmark.applied_to(gpu)
 
 
+def _is_measured_by(benchmark: Benchmark, values: Mapping[str, Any], where: str) -> bool:
+    """Return whether the fields of a listed machine name the card of a benchmark, or no card at all."""
+    if "gpu" in values:
+        return find_gpu(str(values["gpu"]), f"{where}: gpu") == benchmark.gpu
+    return "tflops" not in values
+
+
 def read_machines(path: Path, defaults: Mapping[str, Any]) -> list[Machine]:
     """Read a TOML file with one ``[[machine]]`` table for each kind of machine.
 
     Args:
         path: The file.
-        defaults: The values of the fields that a table leaves out.
+        defaults: The values of the fields that a table leaves out. A benchmark applies only to its own card.
 
     Raises:
         UsageError: The file is unreadable or invalid.
@@ -123,6 +135,10 @@ def read_machines(path: Path, defaults: Mapping[str, Any]) -> list[Machine]:
     tables = raw.get("machine")
     if raw.keys() != {"machine"} or not isinstance(tables, list) or not 0 < len(tables) <= MAX_KINDS:
         raise UsageError(f"--machines: {path} must hold 1 to {MAX_KINDS} kinds of machine and nothing else; {example}")
+    shared = dict(defaults)
+    benchmark_path = shared.pop("benchmark", None)
+    benchmark = None if benchmark_path is None else read_benchmark(Path(benchmark_path), "--benchmark")
+    is_benchmark_used = False
     machines = []
     for number, table in enumerate(tables, 1):
         where = f"{path}, machine {number}"
@@ -132,7 +148,16 @@ def read_machines(path: Path, defaults: Mapping[str, Any]) -> list[Machine]:
             raise UsageError(f"{where}: there is no field {unknown[0][:40]!r}; the fields are {', '.join(FIELDS)}")
         if "benchmark" in table:
             table["benchmark"] = path.parent / os.path.expanduser(str(table["benchmark"]))
-        machines.append(make_machine({**defaults, **table}, {key: f"{where}: {key}" for key in FIELDS}))
+        values = {**shared, **table}
+        if benchmark is not None and "benchmark" not in values and _is_measured_by(benchmark, values, where):
+            values["benchmark"] = benchmark_path
+            is_benchmark_used = True
+        machines.append(make_machine(values, {key: f"{where}: {key}" for key in FIELDS}))
+    if benchmark is not None and not is_benchmark_used:
+        raise UsageError(
+            f"--benchmark: it suits no machine in {path}; name the file in the table of the measured one, as in "
+            'benchmark = "card.json"'
+        )
     if sum(machine.count for machine in machines) > MAX_NODES:
         raise UsageError(f"--machines: {path} describes more than {MAX_NODES:,} nodes")
     return machines

@@ -20,7 +20,11 @@ from .prediction import Prediction
 
 HOST_WATTS = 100
 """The assumed power of the rest of a PC, for each of its GPUs. It is also drawn while the GPU waits."""
-RENTED = Machine(count=1, gpu=GPUS["h100"], gpus=1, up=math.inf, down=math.inf)
+RENTED = Machine(count=1, gpu=GPUS["h100"], gpus=1, up=1e9 / 8, down=1e9 / 8)
+STARTING_SECONDS = 120.0
+"""The assumed time to load the model and the data, and to compile the step."""
+INSTALLING_SECONDS = 600.0
+"""The assumed time to install atoll on the friends' machines, or on a rented one. The user's own has it already."""
 CLEAR_FACTOR = 1.25
 """Times or costs that differ by less are equal within the error of the calculation."""
 WORTH_SECONDS = 3600.0
@@ -45,16 +49,23 @@ class Prices:
 
 @dataclass(frozen=True)
 class Way:
-    """One way to the result. Its times include the hours in which it rests."""
+    """One way to the result. Its times include its set-up, and the hours in which it rests."""
 
     name: str
     seconds: float
     shortest: float
     """The time if its cards are as fast as they may be. It equals ``seconds`` if the user has given their speed."""
     longest: float
+    setup: float
+    """The seconds before the first step."""
     kwh: float | None
     """It is None for a rented card, and if the power of some GPU is unknown."""
     cost: float | None
+
+    @property
+    def training(self) -> float:
+        """The seconds from the first step to the last."""
+        return self.seconds - self.setup
 
     def is_clearly_faster(self, other: Way) -> bool:
         return other.seconds >= max(CLEAR_FACTOR * self.seconds, self.seconds + WORTH_SECONDS)
@@ -79,6 +90,7 @@ class Outlay:
         best: The fastest of the user's machines.
         tokens: The tokens that one machine needs for the swarm's result.
         has_same_loss: Whether that result is the swarm's loss. In fine-tuning, it is its tokens.
+        is_one_machine: Whether the user has described no further machine, so that there is no swarm to compare.
     """
 
     swarm: Way
@@ -88,6 +100,7 @@ class Outlay:
     tokens: int
     has_same_loss: bool
     prices: Prices
+    is_one_machine: bool
 
     @classmethod
     def of(
@@ -109,7 +122,16 @@ class Outlay:
         if math.isfinite(times[best]):
             name = f"one {best.gpu.name}" if best.gpus == 1 else f"one node with {best.gpus} × {best.gpu.name}"
             alone = _at_home(name, replace(job, machines=(best,)), times[best], 1.0, 1.0, prices, hours)
-        return cls(swarm, alone, _rented(found, prices), best, equal_tokens(found), not job.is_tuned, prices)
+        return cls(
+            swarm,
+            alone,
+            _rented(found, prices),
+            best,
+            tokens=equal_tokens(found),
+            has_same_loss=not job.is_tuned,
+            prices=prices,
+            is_one_machine=alone is not None and max(job.nodes, sum(machine.count for machine in spare)) == 1,
+        )
 
     @property
     def _at_home(self) -> Way:
@@ -150,6 +172,8 @@ class Outlay:
         alone = self.alone
         if alone is None:
             return "Ask your friends: the model fits none of these machines alone."
+        if self.is_one_machine:
+            return f"Train on {alone.name}: it is the only machine of this plan."
         if self._at_home is swarm:
             return (
                 f"Ask your friends: {swarm.name} are {_times(alone.seconds / swarm.seconds)} as fast as {alone.name}."
@@ -161,8 +185,8 @@ class Outlay:
     def rows(self) -> list[tuple[str, str, str]]:
         """Return a table with a heading, and with the time and the cost of each way."""
         result = "For the same loss" if self.has_same_loss else "For the same tokens"
-        rows = [(result, "Time", "Cost (--kwh-price, --rent-price)")]
-        for title, way in (("together", self.swarm), ("alone", self.alone)):
+        rows = [(result, "Time, including set-up", "Cost (--kwh-price, --rent-price)")]
+        for title, way in (("together", None if self.is_one_machine else self.swarm), ("alone", self.alone)):
             if way is not None:
                 rows.append((f"  {way.name} {title}", way.describe_time(), self._describe_electricity(way)))
         title = f"  one rented {RENTED.gpu.name}"
@@ -185,7 +209,7 @@ class Outlay:
             "alone": self.alone and self.alone.to_json() | {"gpu": self.best.gpu.name, "tokens": self.tokens},
             "rented": self.rented and self.rented.to_json(),
             "kwh": self.swarm.kwh,
-            "h100_seconds": self.rented and self.rented.seconds,
+            "h100_seconds": self.rented and self.rented.training,
         }
 
 
@@ -193,15 +217,18 @@ def _at_home(name: str, job: Job, seconds: float, busy: float, uptime: float, pr
     """Return the way of a job's machines, which run for ``uptime`` of so many seconds, and compute ``busy`` of that."""
     is_speed_given = job.step_time or job.mfu or all(machine.gpu.is_measured for machine in job.machines)
     factors = (1.0, 1.0, 1.0) if is_speed_given else (1.0, speed.FASTEST, speed.SLOWEST)
+    setup = _seconds_to_start(job)
+    if job.nodes > 1:
+        setup += INSTALLING_SECONDS
     # Faster cards do not shorten the pauses.
-    likely, shortest, longest = (_elapsed(seconds * (1 - busy + busy / factor), hours) for factor in factors)
+    likely, shortest, longest = (setup + _elapsed(seconds * (1 - busy + busy / factor), hours) for factor in factors)
     watts = 0.0
     for machine in job.machines:
         if machine.gpu.watts is None:
-            return Way(name, likely, shortest, longest, kwh=None, cost=None)
+            return Way(name, likely, shortest, longest, setup, kwh=None, cost=None)
         watts += machine.count * machine.gpus * (busy * machine.gpu.watts + HOST_WATTS)
     kwh = watts / 1000 * uptime * seconds / 3600
-    return Way(name, likely, shortest, longest, kwh, kwh * prices.kwh)
+    return Way(name, likely, shortest, longest, setup, kwh, kwh * prices.kwh)
 
 
 def _rented(found: Prediction, prices: Prices) -> Way | None:
@@ -209,8 +236,15 @@ def _rented(found: Prediction, prices: Prices) -> Way | None:
     seconds = seconds_alone(replace(found, job=replace(found.job, step_time=None, mfu=None)), RENTED)
     if math.isinf(seconds):
         return None
-    cost = seconds / 3600 * prices.rent
-    return Way(RENTED.gpu.name, seconds, seconds / speed.FASTEST, seconds / speed.SLOWEST, kwh=None, cost=cost)
+    setup = INSTALLING_SECONDS + _seconds_to_start(replace(found.job, machines=(RENTED,)))
+    likely, shortest, longest = (setup + seconds / factor for factor in (1.0, speed.FASTEST, speed.SLOWEST))
+    return Way(RENTED.gpu.name, likely, shortest, longest, setup, kwh=None, cost=likely / 3600 * prices.rent)
+
+
+def _seconds_to_start(job: Job) -> float:
+    """Return the time in which the slowest machine downloads any trained weights in 16 bits, and gets ready."""
+    size = 2 * job.shape.total if job.is_pretrained else 0
+    return STARTING_SECONDS + size / min(machine.down for machine in job.machines)
 
 
 def _elapsed(training_seconds: float, hours: Hours) -> float:

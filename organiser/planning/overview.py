@@ -65,6 +65,8 @@ def plan_lines(plan: Plan) -> list[str]:
     if plan.audits is not None:
         rows["audits"] = plan.audits.describe()
     closing = "These figures are calculated. --verbose adds the settings and the assumptions."
+    if plan.outlay is not None and plan.outlay.choice != "swarm":
+        closing = "These figures are calculated. Needs and warnings concern only the swarm. --verbose adds more."
     return [*comparison_lines(plan), *_table(rows), *_cautions(plan), closing]
 
 
@@ -78,10 +80,11 @@ def comparison_lines(plan: Plan) -> list[str]:
     return [*lines, *table_lines(Table.grid(padding=(0, 3)), plan.outlay.rows(), WIDTH)]
 
 
-def host_lines(plan: Plan, trial: Trial | None = None) -> list[str]:
+def host_lines(plan: Plan, trial: Trial | None = None, *, is_local: bool = False) -> list[str]:
     """Return what ``atoll host`` says of its plan. The server names the model, the needs and the audits itself.
 
-    A ``trial`` replaces the plan's time, and has no traffic to speak of.
+    A ``trial`` replaces the plan's time, and has no traffic to speak of. ``is_local`` says that only the server's own
+    machine can join, so that nothing is compared with cards that are only assumed.
     """
     if not plan.found.fits:
         return plan_lines(plan)
@@ -91,12 +94,13 @@ def host_lines(plan: Plan, trial: Trial | None = None) -> list[str]:
     is_assumed = plan.request.machines is None and {"gpu", "tflops", "benchmark"}.isdisjoint(plan.request.machine)
     cards = _cards(plan.found) + (" (assumed)" if is_assumed else "")
     rows = {"plan": f"{_budget(plan)} on {cards}: {_time(plan)}"}
-    if worth := Worth.of(plan.found, waits=plan.waits):
+    is_compared = not (is_local and is_assumed)
+    if is_compared and (worth := Worth.of(plan.found, waits=plan.waits)):
         rows["worth"] = worth.describe()
     if plan.traffic is not None:
         rows["node traffic"] = plan.traffic.describe_both()
     lines = [*_table(rows), *_cautions(plan)]
-    if plan.outlay is not None and plan.outlay.choice == "alone":
+    if is_compared and plan.outlay is not None and plan.outlay.choice == "alone":
         lines.append(f"{plan.outlay.home_verdict()} `atoll plan` prints the command.")
     return lines
 

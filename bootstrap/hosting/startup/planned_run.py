@@ -45,7 +45,7 @@ def plan_and_sign(host: Host, *, is_trial: bool = False) -> bool:
         observer = replace(_observer(host, request), is_in_trial=is_trial)
         plan = plan_for_host(replace(request, observer=observer))
         _keep_plan(host, request, plan)
-        lines = _plan_lines(host, plan, predict_trial(plan) if is_trial else None)
+        lines = _plan_lines(host, plan, is_trial)
         _tell(host, Notes(lines, plan.warnings, cautions=lines))
         written = write_plan(plan)
         if written is None:
@@ -58,9 +58,10 @@ def plan_and_sign(host: Host, *, is_trial: bool = False) -> bool:
     return True
 
 
-def _plan_lines(host: Host, plan: Plan, trial: overview.Trial | None) -> list[str]:
+def _plan_lines(host: Host, plan: Plan, is_trial: bool) -> list[str]:
+    trial = predict_trial(plan) if is_trial else None
     if not _is_verbose(host):
-        return overview.host_lines(plan, trial)
+        return overview.host_lines(plan, trial, is_local=is_trial)
     lines = plan.lines(host.room.server_plan(plan.server.run))
     return lines if trial is None else [*lines, f"On {trial.describe()}."]
 

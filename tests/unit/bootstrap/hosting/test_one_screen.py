@@ -133,6 +133,13 @@ def test_a_run_with_a_link_fits_a_screen(say):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("options", "is_compared"), [("", False), ("--gpu rtx3060", True), (PUBLIC, True)])
+def test_a_trial_on_one_machine_gets_no_advice_about_assumed_cards(say, options, is_compared):
+    said = say(f"host --preset demo --data private --tokens 60K {options}")
+    assert ("Train on one" in said) == ("cards learn" in said) == is_compared
+
+
+@pytest.mark.slow
 def test_a_small_fine_tune_fits_a_screen_and_gets_no_useless_advice(say, host, monkeypatch):
     from tests.support.tiny_chat import write_chat_model
 

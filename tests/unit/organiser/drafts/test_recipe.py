@@ -82,7 +82,7 @@ def test_a_short_run_waits_for_all_its_averages_and_names_one_machine(plan_chats
 @pytest.mark.slow_after(1)
 def test_fast_cards_with_little_data_get_so_few_rounds_that_they_beat_one_of_them(plan_chats):
     plan = plan_chats(3000, 500, parameters=600_000_000, lora=16, nodes=5, gpu="rtx4090")
-    assert plan.found.finish < plan.outlay.alone.seconds
+    assert plan.found.finish < plan.outlay.alone.training
     assert 10 <= plan.found.actual_rounds < 90
 
 
@@ -92,7 +92,7 @@ def test_five_unequal_cards_fine_tune_nearly_twice_as_fast_as_the_best(plan_chat
     (tmp_path / "five.toml").write_text("".join(f'[[machine]]\ngpu = "{gpu}"\n' for gpu in gpus))
     outlay = plan_chats(50_000, 500, parameters=8 * 10**9, lora=16, machines=tmp_path / "five.toml").outlay
     assert (outlay.choice, outlay.best.gpu.name) == ("swarm", "rtx4090")
-    assert 1.6 < outlay.alone.seconds / outlay.swarm.seconds < 2.1
+    assert 1.6 < outlay.alone.training / outlay.swarm.training < 2.1
 
 
 @pytest.mark.slow

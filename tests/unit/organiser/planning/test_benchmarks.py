@@ -44,6 +44,28 @@ def test_each_listed_machine_may_have_one_beside_the_list(tmp_path):
     assert tokens_per_second(fast, "400m") == pytest.approx(2 * tokens_per_second(slow, "400m"))
 
 
+def test_the_option_measures_only_the_listed_machines_with_its_card(tmp_path):
+    option = {"benchmark": tmp_path / "card.json"}
+    option["benchmark"].write_text(result())
+    path = tmp_path / "machines.toml"
+    path.write_text('[[machine]]\ngpu = "rtx3060"\n[[machine]]\ntflops = 9\n[[machine]]\ngpu = "RTX 4090"\n')
+    *others, measured = read_machines(path, option)
+    assert others == read_machines(path, {})[:2]
+    assert tokens_per_second(measured, "150m") == pytest.approx(50_000, rel=0.01)
+    path.write_text('[[machine]]\ngpu = "rtx3060"\n')
+    with pytest.raises(UsageError, match="suits no machine"):
+        read_machines(path, option)
+
+
+def test_another_card_does_not_get_the_measured_speed(tmp_path):
+    values = {"benchmark": tmp_path / "card.json", "gpu": "rtx3060"}
+    values["benchmark"].write_text(result())
+    with pytest.raises(UsageError, match="one rtx4090, which says nothing about one rtx3060"):
+        make_machine(values, NAMES)
+    values["benchmark"].write_text(result(device="An unlisted name with 12 GB"))
+    assert make_machine(values, NAMES).gpu.is_measured
+
+
 @pytest.mark.parametrize(
     ("text", "cause"),
     [

@@ -47,7 +47,7 @@ def test_the_rented_card_takes_as_long_as_its_own_plan_for_the_tokens_that_give_
     swarm = predicted(machine(count=4), batch=8)
     alone = predicted(machine(gpu="h100", up="10Gbit"), batch=32)
     computing = alone.finish * alone.utilisation
-    assert Outlay.of(swarm).rented.seconds == pytest.approx(computing / Worth.of(swarm).token_cost, rel=0.01)
+    assert Outlay.of(swarm).rented.training == pytest.approx(computing / Worth.of(swarm).token_cost, rel=0.01)
     assert Outlay.of(swarm).rows()[0][0] == "For the same loss"
 
 
@@ -94,7 +94,7 @@ def test_the_text_and_the_json_agree(capsys):
     said = " ".join(capsys.readouterr().out.split())
     assert said.startswith({"swarm": "Ask your", "alone": "Train on", "rented": "Rent a"}[report["outlay"]["choice"]])
     assert f"for {round(report['outlay']['kwh'], -1):.0f} kWh" in said
-    assert f"one rented h100 {report['outlay']['h100_seconds'] / 3600:.0f} h" in said
+    assert f"one rented h100 {report['outlay']['rented']['seconds'] / 3600:.0f} h" in said
     assert "audits the server checks the nodes' work every " in said
     assert run([*words, "--verbose"]) == 0
     full = " ".join(capsys.readouterr().out.split())
@@ -107,7 +107,7 @@ def test_the_best_card_alone_takes_as_long_as_its_own_plan():
     alone = predicted(machine(gpu="rtx4090"), batch=32, is_tuned=True)
     outlay = Outlay.of(swarm)
     assert outlay.alone.name == "one rtx4090"
-    assert outlay.alone.seconds == pytest.approx(alone.finish * alone.utilisation, rel=0.01)
+    assert outlay.alone.training == pytest.approx(alone.finish * alone.utilisation, rel=0.01)
     assert outlay.alone.shortest < outlay.alone.seconds < outlay.alone.longest
 
 
@@ -131,6 +131,32 @@ def test_hours_of_rest_delay_only_the_machines_at_home():
     assert evenings.swarm.seconds > 3 * always.swarm.seconds
     assert evenings.alone.seconds > 3 * always.alone.seconds
     assert (evenings.rented, evenings.swarm.kwh) == (always.rented, always.swarm.kwh)
+
+
+def test_a_run_of_seconds_takes_minutes_with_its_set_up_and_the_rent_covers_them():
+    job = Job(BYTES, (machine(count=5, gpu="rtx4090"),), 10**6, is_tuned=True, is_pretrained=True)
+    outlay = Outlay.of(predict(job, Settings(8, inner_steps=10)))
+    download = 2 * BYTES.total / (100e6 / 8)
+    assert outlay.alone.training < 60
+    assert outlay.alone.setup == pytest.approx(120 + download)
+    assert outlay.swarm.setup == pytest.approx(720 + download)
+    assert outlay.rented.setup == pytest.approx(720 + download / 10)
+    assert outlay.rented.cost == pytest.approx(3 * outlay.rented.seconds / 3600)
+    assert all(way.shortest > way.setup for way in (outlay.swarm, outlay.alone, outlay.rented))
+
+
+def test_one_machine_is_not_compared_with_a_swarm_of_itself():
+    outlay = Outlay.of(predicted(machine(gpu="rtx4090")))
+    assert "swarm" not in outlay.verdict()
+    assert [row[0].strip() for row in outlay.rows()[1:]] == ["one rtx4090 alone", "one rented h100"]
+
+
+@pytest.mark.parametrize(("tokens", "is_advised"), [("4M", False), ("4B", True)])
+def test_the_warnings_about_a_swarm_are_set_apart_from_the_advice_against_it(capsys, tokens, is_advised):
+    assert run(f"plan --parameters 600M --lora 16 --nodes 5 --gpu rtx4090 --tokens {tokens}".split()) == 0
+    said = capsys.readouterr().out
+    assert said.startswith("Ask your friends") == is_advised
+    assert ("warnings concern only the swarm" in said) != is_advised
 
 
 def test_a_model_that_needs_stages_needs_the_friends():
