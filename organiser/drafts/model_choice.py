@@ -189,7 +189,8 @@ def _adapter_table(folder: Path, old: Mapping[str, Any]) -> dict[str, Any]:
         table["lora_tokens"] = ",".join(map(str, rows))
     if old:
         del table["lora_targets"]
-        table |= {key: old[key] for key in ("lora_targets", "base_dtype", "multimodal", "added_rows") if key in old}
+        kept = ("lora_targets", "base_dtype", "quantize_experts", "multimodal", "added_rows")
+        table |= {key: old[key] for key in kept if key in old}
     if _adapts_only_language_model(folder / ADAPTER_WEIGHTS):
         table["multimodal"] = True
     if re.fullmatch(REVISION, str(settings.get("revision"))):

@@ -8,6 +8,7 @@ import transformers
 
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.huggingface.hf_loading import expert_stacks, load_pretrained
+from atoll.organiser.drafts.model_choice import ModelChoice
 from atoll.organiser.drafts.model_pins import new_model_settings
 from atoll.organiser.exports.model_export import export_model
 from atoll.protocol.base.errors import ConfigError
@@ -103,6 +104,13 @@ def test_a_mixture_trains_in_4_bits_and_is_merged_into_its_unquantized_base(tmp_
 def test_a_run_without_the_setting_keeps_its_experts(tmp_path):
     spec = spec_of(pinned(tiny_models.write_any_model(tmp_path, "qwen3_moe"), lora_rank=2, base_dtype="nf4"))
     assert {getattr(*stack).dtype for stack in expert_stacks(spec.load())} == {torch.float32}
+
+
+def test_a_run_that_continues_an_export_keeps_its_choice_for_the_experts(tmp_path):
+    config = new_run(tiny_models.write_any_model(tmp_path / "base", "qwen3_moe"), quantize_experts=False)
+    export_model(checkpoint(config, spec_of(config).initial()), tmp_path / "adapter")
+    table = ModelChoice(init_from=tmp_path / "adapter").table()
+    assert (new_model_settings(table) | table)["quantize_experts"] is False
 
 
 def test_experts_with_adapters_are_not_quantized(tmp_path):
