@@ -309,6 +309,7 @@ class DeviceModel(ABC):
         settings, capacity = self.settings, self.fit.capacity
         return {
             **({"recompute": settings.recompute} if settings.in_flight else {}),
+            **({"linear_kernels": True} if getattr(self._network, "uses_linear_kernels", False) else {}),
             "chunked_loss": settings.chunked_loss,
             "checkpointing": settings.checkpointing,
             "optimizer_bits": settings.state_bits,

@@ -189,6 +189,7 @@ def test_the_kernels_of_linear_attention_are_adopted_only_if_they_agree(factor, 
     assert [refusal in line for line in learner.said] == ([True] if factor < 0 else []), learner.said
     assert learner.packer.is_varlen
     assert set(calls) == (set() if factor < 0 else {"cuda"})
+    assert learner.describe().get("linear_kernels", False) == (factor > 0)
 
 
 def test_a_model_that_waits_for_the_card_is_not_captured(tmp_path):

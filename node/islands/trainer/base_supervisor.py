@@ -304,6 +304,8 @@ class BaseSupervisor(ABC):
                     self._log("compiled", {"speedup": message.speedup})
                 elif message.fitted.get("graphs") or message.fitted.get("varlen"):
                     self._last_prepared = "capturing"
+                elif message.fitted.get("linear_kernels"):  # Triton compiles them, and a new shape may need more.
+                    self._last_prepared = "compiling"
                 try:
                     await self._on_ready(message)
                 except ResourceError as error:

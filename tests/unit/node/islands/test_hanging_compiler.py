@@ -17,8 +17,8 @@ from atoll.protocol.base import child_process
 MODEL = ModelConfig.from_table({"width": 32, "heads": 2, "kv_heads": 2, "ffn": 64, "layers": 1, "context": 32})
 
 
-def live_once(monkeypatch, tmp_path, compiler, messages=None, killed_at=None):
-    """Run a child that starts to compile with a shell command.
+def live_once(monkeypatch, tmp_path, compiler, messages=None, killed_at=None, children=1):
+    """Run a child that starts to compile with a shell command, or several in turn.
 
     Return what the island lacks at each event, and whether its next child may compile and capture.
     """
@@ -32,11 +32,12 @@ def live_once(monkeypatch, tmp_path, compiler, messages=None, killed_at=None):
         def log(event, _):
             lacks[event] = island.lacks
             if event == killed_at:
-                os.killpg(island.pid, signal.SIGKILL)
+                os.killpg(island.pid, signal.SIGTERM)  # SIGKILL would count as a lack of memory.
 
         island = TrainerProcess(MODEL, DataConfig(), InnerConfig(), 10, 10, device="cpu", log=log)
         try:
-            assert await island._supervisor._live_once()
+            for _ in range(children):
+                assert await island._supervisor._live_once()
             restarts = island._supervisor._restarts
             return lacks, restarts.may_compile, restarts.may_fix_shapes
         finally:
@@ -63,3 +64,18 @@ def test_one_death_after_the_start_is_not_blamed_on_the_compiler(monkeypatch, tm
     messages = [Preparing("compiling"), Ready("cpu", "CPU", 1, "float32", 1, speedup=2.0, fitted={"compiled": True})]
     lacks, *allowed = live_once(monkeypatch, tmp_path, "sleep 15", messages, "trainer")
     assert (lacks["compiled"], allowed) == ("", [True, True])
+
+
+@pytest.mark.parametrize(
+    ("fast_paths", "expected"),
+    [
+        (["compiled", "graphs"], [False, True]),
+        (["linear_kernels", "graphs"], [True, False]),
+        (["linear_kernels"], [False, True]),
+        ([], [True, True]),
+    ],
+)
+def test_two_deaths_in_a_row_are_blamed_on_the_last_fast_path(monkeypatch, tmp_path, fast_paths, expected):
+    messages = [Ready("cpu", "CPU", 1, "float32", 1, fitted=dict.fromkeys(fast_paths, True))]
+    _, *allowed = live_once(monkeypatch, tmp_path, "sleep 15", messages, "trainer", children=2)
+    assert allowed == expected
