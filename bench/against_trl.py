@@ -29,8 +29,8 @@ from typing import Any
 import numpy as np
 import torch
 from blake3 import blake3
+from huggingface_hub.utils import tqdm
 from tests.support.packed import examples_of
-from tqdm import tqdm
 
 from atoll.node.data.loader import open_samples
 from atoll.node.models.catalog import spec_of
