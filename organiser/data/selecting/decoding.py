@@ -34,12 +34,9 @@ _MAX_BYTES = 200_000
 """The most bytes that chardet examines."""
 _LONG_ASCII = re.compile(rb"([\x00-\x7f]{24})[\x00-\x7f]+([\x00-\x7f]{24})")
 MIN_LEAD = 0.015
-"""The lead in chardet's confidence that a text needs over one in an encoding that is as usual, or more so.
-
-It gives "Ł2.50" 0.024, and "£2.50" 0.020. No lead is needed for "café" in Windows-1252 over "cafÈ" in Mac Roman.
-"""
-MIN_RARE_LEAD = 0.005
-"""A rare encoding must be so far ahead to count as the likeliest. chardet slightly prefers "Josť" to "José"."""
+"""By how much chardet's confidence must exceed that in another text. It gives "Ł2.50" 0.024, and "£2.50" 0.020."""
+WINDOWS_LATIN = ("cp1250", "cp1252", "cp1254", "cp1257")
+"""A text on which all these agree, such as one with only é or €, needs no lead over "cafÈ" in Mac Roman."""
 
 
 class UnknownEncoding(ValueError):
@@ -94,29 +91,20 @@ def find_encoding(file: IO[bytes]) -> str:
 
     era = chardet.EncodingEra  # With the code pages of DOS among the candidates, "€" is often taken for Hebrew.
     eras = era.MODERN_WEB | era.LEGACY_ISO | era.LEGACY_MAC
-    readings: dict[str, tuple[float, str]] = {}  # The highest confidence in each text, and its most usual encoding.
+    readings: dict[str, tuple[str, float]] = {}  # The likeliest encoding that gives each text, and its confidence.
     for guess in chardet.detect_all(content, ignore_threshold=True, encoding_era=eras):
         if guess["encoding"]:
             name = codecs.lookup(guess["encoding"]).name
             name = SUPERSETS.get(name, name)
-            text = content[:_MAX_BYTES].decode(name, "replace")
-            confidence, first = readings.get(text, (guess["confidence"], name))
-            readings[text] = confidence, max(first, name, key=_usualness)
+            readings.setdefault(content[:_MAX_BYTES].decode(name, "replace"), (name, guess["confidence"]))
     if not readings:
         raise UnknownEncoding("no other encoding fits its bytes")
-    highest, best = max(readings.values(), key=_likeliness)
-    for confidence, name in readings.values():
-        if name != best and _usualness(name) >= _usualness(best) and highest - confidence < MIN_LEAD:
-            raise UnknownEncoding(f"it could be {best} or {name}, which give different letters")
-    return best
-
-
-def _usualness(encoding: str) -> int:
-    """Return 2 for Windows-1252, which browsers assume too, 0 for a rare encoding, and 1 for the others."""
-    is_rare = encoding.startswith(("iso8859", "mac")) and encoding != "mac-roman"
-    return 2 if encoding == "cp1252" else 0 if is_rare else 1
-
-
-def _likeliness(reading: tuple[float, str]) -> tuple[float, int]:
-    confidence, encoding = reading
-    return confidence if _usualness(encoding) else confidence - MIN_RARE_LEAD, _usualness(encoding)
+    highest = max(confidence for _, confidence in readings.values())
+    likely = {text: name for text, (name, confidence) in readings.items() if highest - confidence < MIN_LEAD}
+    best, *others = likely.values()
+    if not others:
+        return best
+    on_windows = {content[:_MAX_BYTES].decode(name, "replace") for name in WINDOWS_LATIN}
+    if len(on_windows) == 1 and on_windows <= likely.keys():
+        return "cp1252"
+    raise UnknownEncoding(f"it could be {best} or {others[0]}, which give different letters")

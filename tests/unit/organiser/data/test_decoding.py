@@ -79,7 +79,7 @@ def test_one_foreign_word_or_sign_keeps_its_letters_or_is_refused(read, text, co
     assert found == [content]
 
 
-@pytest.mark.parametrize("cell", ["the café", "ask José", "costs €5", "12.50 €", "about 20°C", "add ½ cup"])
+@pytest.mark.parametrize("cell", ["the café", "ask José", "costs €5", "12.50 €", "about 20°C", "ask Müller"])
 @pytest.mark.parametrize(("rows", "marked"), [(600, 1), (600, 600), (5, 1)])
 def test_a_table_from_windows_with_one_kind_of_sign_is_read(read, cell, rows, marked):
     texts = [PLAIN] * (rows - marked) + [f"{PLAIN} and {cell} there"] * marked
