@@ -124,7 +124,7 @@ class DataConfig(Table):
     """The data's system prompt, for exports and chats only. Signing finds it, unless it is set or would reveal private
     data."""
     too_small: bool | None = None
-    """Whether a source is too small to hold out validation data, for the model card. Signing computes it."""
+    """Whether a source is so small that its validation data is trained too. Signing computes it."""
 
     @field_validator("columns")
     @classmethod

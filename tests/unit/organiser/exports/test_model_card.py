@@ -59,9 +59,9 @@ def test_a_later_phase_can_withdraw_the_system_prompt_of_the_same_data():
     data = {"source": "files", "path": "chats", "system_prompt": "Secret"}
     base = Mock(head=Mock(outer_step=3))
     chains = [
-        Segment(Mock(data=data, inner={}, start=Mock(head=Mock(outer_step=0))), base),
-        Segment(Mock(data=data | {"system_prompt": ""}, start=base), base),
-        Segment(Mock(data=data | {"path": "other", "system_prompt": "Other"}, start=base), None),
+        Segment(Mock(generation=14, data=data, inner={}, start=Mock(head=Mock(outer_step=0))), base),
+        Segment(Mock(generation=14, data=data | {"system_prompt": ""}, start=base), base),
+        Segment(Mock(generation=14, data=data | {"path": "other", "system_prompt": "Other"}, start=base), None),
     ]
     with patch("atoll.node.runtime.data_history.segments", return_value=chains):
         assert with_data_history(Provenance(), Mock(), 2).data == data | {"system_prompt": ""}
@@ -74,8 +74,8 @@ def test_data_that_an_upgrade_has_pinned_again_is_named_once(is_upgrade, path, e
     start, base = (Mock(head=Mock(outer_step=step)) for step in (0, 3))
     old, new = {"path": "chats", "files": "a"}, {"path": path, "files": "b", "packing": "best-fit"}
     chains = [
-        Segment(Mock(data=old, start=start, is_outdated=is_upgrade), base),
-        Segment(Mock(data=new, inner={}, start=base, is_outdated=False), None),
+        Segment(Mock(data=old, start=start, generation=13 if is_upgrade else 14), base),
+        Segment(Mock(data=new, inner={}, start=base, generation=14), None),
     ]
     with patch("atoll.node.runtime.data_history.segments", return_value=chains):
         assert len(with_data_history(Provenance(), Mock(), 5).earlier_data) == earlier
