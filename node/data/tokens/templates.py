@@ -140,9 +140,18 @@ def chat_prompt(tokenizer: Tokenizer, messages: list[Turn], data: DataConfig | N
 def check_no_early_stop(answer: Turn, stops: Sequence[str]) -> None:
     """Raise :class:`LeftOut` if an answer quotes one of ``stops``, which would teach the model to break off there."""
     before_end = f"{answer.get('reasoning_content', '')} {answer.get('tool_calls', '')} {answer['content']}".rstrip()
-    for stop in sorted(stops):
+    for stop in stops:
         if stop in before_end.removesuffix(stop):
             raise LeftOut(f"an answer quotes {printable(stop)}, at which the model would learn to stop")
+
+
+def _without_stop(turn: Turn, stops: tuple[str, ...]) -> Turn:
+    """Return an answer without a stop token at its end, because the template writes one."""
+    content = turn["content"].rstrip()
+    if turn["role"] != "assistant" or not content.endswith(stops):
+        return turn
+    stop = next(stop for stop in stops if content.endswith(stop))
+    return turn | {"content": content.removesuffix(stop)}
 
 
 class _Tokens:
@@ -209,9 +218,13 @@ class Chat:
 
     def tokenise(self, examples: Sequence[Example]) -> Iterator[Tokenised]:
         """Render and tokenise conversations for :meth:`mask`. Raises :class:`DataError` as :meth:`render` does."""
-        _ = self.stop_tokens  # Later, the worker is busy, and finding them would start another.
+        stops = self._stops  # Later, the worker is busy, and finding them would start another.
         allowed = [example for example in examples if len(example.messages) <= MAX_TURNS]
-        groups = self._render([self._request(example.messages, example.variables) for example in allowed])
+        requests = [
+            self._request([_without_stop(turn, stops) for turn in example.messages], example.variables)
+            for example in allowed
+        ]
+        groups = self._render(requests)
         results = (result for group in groups for result in self._tokenised(group))
         for example in examples:
             if len(example.messages) <= MAX_TURNS:
@@ -302,9 +315,9 @@ class Chat:
         return ids, mask
 
     @functools.cached_property
-    def _stops(self) -> list[str]:
+    def _stops(self) -> tuple[str, ...]:
         """The spellings of the tokens at which generating ends."""
-        return [self._tokenizer.spelling(token) for token in {*self.stop_tokens, self._tokenizer.end_of_text}]
+        return tuple(map(self._tokenizer.spelling, sorted({*self.stop_tokens, self._tokenizer.end_of_text})))
 
     @functools.cached_property
     def _markers(self) -> re.Pattern[str]:

@@ -107,6 +107,12 @@ def test_an_answer_that_quotes_a_stop_token_is_left_out(tmp_path, tokenizer, ans
     assert any("an answer quotes <e" in line for line in report.lines())
 
 
+@pytest.mark.parametrize("answer", ["b<end>", "b<eos>\n"])
+def test_a_stop_token_at_the_end_of_an_answer_is_not_doubled(tmp_path, tokenizer, answer):
+    (kept,), _ = encode(tmp_path, [{"messages": [QUESTION, bot(answer)]}], tokenizer, chat_template=template("llama3"))
+    assert shown(kept, tokenizer).endswith("«b<end>»")
+
+
 def test_without_a_template_an_answer_may_end_with_eos_but_not_quote_it(tmp_path, spacing):
     rows = [{"instruction": "Tide?", "output": output} for output in ("At</s>six.", "At six.</s>")]
     (kept,), _ = encode(tmp_path, rows, spacing)
