@@ -180,9 +180,12 @@ def test_the_lowest_loss_outlasts_a_change_but_not_a_rewind_or_new_data(tmp_path
 
     feed(DivergenceDetector(256, log), [2.16] * 10)
     log("start")
-    old, new = (SimpleNamespace(data={"source": source}, stages=SimpleNamespace(count=1)) for source in data.split())
-    first = SimpleNamespace(number=0, manifest=old, needs_upgrade=False)
-    phase = SimpleNamespace(number=1, manifest=new, last_rewind=rewind, needs_upgrade=False)
+    old, new = (
+        SimpleNamespace(data={"source": source}, stages=SimpleNamespace(count=1), generation=14)
+        for source in data.split()
+    )
+    first = SimpleNamespace(number=0, manifest=old)
+    phase = SimpleNamespace(number=1, manifest=new, last_rewind=rewind)
     phase.line = [first, phase]
     monkeypatch.setattr(duty, "spec_of", lambda model: SimpleNamespace(vocabulary=256))
     session = SimpleNamespace(folder=tmp_path, phase=phase, model=None, event=log)

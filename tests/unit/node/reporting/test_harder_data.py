@@ -34,10 +34,8 @@ class Node:
         """Restart in a new phase."""
         data = {"source": "files", "weights": weights}
         data["positions"] = f"{'0' * 12}:{len(self.line)}"
-        run = SimpleNamespace(data=data, inner=lr, outer=0.7, stages=SimpleNamespace(count=stages))
-        self.line.append(
-            SimpleNamespace(number=len(self.line), manifest=run, last_rewind=0, line=self.line, needs_upgrade=False)
-        )
+        run = SimpleNamespace(data=data, inner=lr, outer=0.7, stages=SimpleNamespace(count=stages), generation=14)
+        self.line.append(SimpleNamespace(number=len(self.line), manifest=run, last_rewind=0, line=self.line))
         session = SimpleNamespace(folder=self.folder, phase=self.line[-1], model=None, event=self.log)
         self.detector = asyncio.run(duty.divergence_detector(session))
         self.mix = np.zeros(BUCKETS)
