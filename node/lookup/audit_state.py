@@ -64,7 +64,7 @@ def describe_short(rows: Sequence[Mapping[str, Any]]) -> list[str]:
     for row in rows:
         lines.append("  ".join(filter(None, (row["peer"], row["name"], row["finding"]))))
         if row["extension"]:
-            lines.append(f"    the claim uses up the run's budget, which `{row['extension']}` gives back")
+            lines.append(f"    the claim uses up the run's budget; to make up for it, run `{row['extension']}` once")
     return lines
 
 

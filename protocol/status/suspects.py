@@ -144,5 +144,5 @@ def describe_suspects(rows: Iterable[Suspect]) -> list[str]:
     if pardons:
         lines += ["the organiser can restore a node's credit with:", *pardons]
     if extensions:
-        lines += ["an unconfirmed claim uses up the run's budget, which the organiser can give back with:", *extensions]
+        lines += ["an unconfirmed claim uses up the run's budget; unless that is made up for, run:", *extensions]
     return lines

@@ -369,7 +369,7 @@ function drawSuspects(run) {
       ` ${peer.finding}${peer.removed ? "; it was removed" : ""}${peer.banned ? "; it is banned" : ""}.`,
       ...(peer.command ? [" The organiser can remove it with:", commandOf(peer.command, run)] : []),
       ...(peer.pardon ? [" The organiser can restore its credit with:", commandOf(peer.pardon, run)] : []),
-      ...(peer.extension ? [" The claim uses up the run's budget. To give that back:", commandOf(peer.extension, run)] : []))));
+      ...(peer.extension ? [" The claim uses up the run's budget. Unless that is made up for, run:", commandOf(peer.extension, run)] : []))));
 }
 
 function clipping(peer) {
