@@ -23,7 +23,7 @@ from atoll.protocol.rules.statements import units_in
 from atoll.protocol.wire.messages import Body, Head
 
 from .allowance import Allowance
-from .claims import ordinary_level, shows_large_batches
+from .claims import may_be_copy, ordinary_level, shows_large_batches
 from .collection import Collector, Contributions, halved
 from .judge import Examined, Judge
 from .keeper import AuditKeeper
@@ -205,6 +205,8 @@ class Auditor:
             return  # The peer has gone over to another fork.
         collector = Collector(peer, audited.body, weights)
         await collector.collect(await self._prober.matrices(), self._random)
+        if audited.large:
+            await self._transport.offload(collector.add_last_average)
         self._allowance.note_fetch(collector.fetched, is_urgent=is_urgent)
         self._collected = audited, collector.sent
         self._changed.pulse()
@@ -253,6 +255,11 @@ class Auditor:
         budget = self._allowance.probes_in(self._interval * manifest.round.fragments)
         rows = rows_for(candidates, budget, self._random)
         halves = {n: self._judge.choose_half(peers[n], manifest, int(self._random.integers(2))) for n in rows}
+        # Two honest large batches are as alike as a copy and its original, so they are not compared.
+        ordinary = [number for number, claim in claims.items() if claim.multiple == 1]
+        for number in sorted(rows.keys() - ordinary):
+            cosines = await self._transport.offload(sent.cosines, number, ordinary)
+            claims[number] = claims[number]._replace(may_be_copy=may_be_copy(cosines))
         looks, probes = await spot_check(self._prober, sent, claims, rows, halves, self._random)
         seconds = self._transport.now() - began
         self._allowance.note_check(seconds, probes)

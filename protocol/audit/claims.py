@@ -6,7 +6,7 @@ rows, or only on as many as an ordinary member. A look for which both predict th
 inconclusive looks cost nobody credit. The result never flags anybody.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from statistics import median_high
 
 import msgspec
@@ -24,6 +24,10 @@ CONFIRMED_AT, WITHHELD_AT = -3.0, 6.0
 """The bounds of the doubt, which is a log-likelihood ratio. Withholding thus takes at least four looks."""
 URGENT_LOOKS = 24
 """The looks in a row for which an open claim comes before routine ones."""
+ALIKE, NEARLY_EQUAL = 0.7, 0.85
+"""Cosines between two updates. An honest one with LoRA reaches 0.8, and quantisation lowers that of a copy to 0.75."""
+STANDING_OUT = 0.2
+"""A lead of the highest cosine over the next. That of honest work reaches 0.1, and that of a copy is 0.25 or more."""
 
 
 def shows_large_batches(manifest: Manifest) -> bool:
@@ -42,8 +46,19 @@ def ordinary_level(amounts: Mapping[str, int], peer: str) -> int:
     return median_high(others or [amounts[peer]])
 
 
+def may_be_copy(cosines: Iterable[float]) -> bool:
+    """Return whether an update with these cosines to other updates may be a copy of one of them.
+
+    An honest large batch mostly holds the gradient that all rows share, so it is about equally like all of them.
+    """
+    highest, second, *_ = sorted([*cosines, 0.0, 0.0], reverse=True)
+    return highest >= NEARLY_EQUAL or (highest >= ALIKE and highest - second >= STANDING_OUT)
+
+
 def claim_evidence(look: Look, standard: Standard) -> float:
     """Return how much better an overstated claim explains a look than honest work does. It is 0 without a witness."""
+    if look.hides_rows:
+        return 0.0
     gap = max(standard.provable - standard.overstated, 0.0)
     evidence = gap * ((standard.provable + standard.overstated) / 2 - look.z)
     return min(max(evidence, -MOST_EVIDENCE), MOST_EVIDENCE)

@@ -7,7 +7,7 @@ chunk are fetched, so no request shows whom the auditor has chosen.
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from atoll.protocol.averaging.evidence import fetch, max_requests
+from atoll.protocol.averaging.inspection.magnitudes import Gauge
 from atoll.protocol.averaging.notary import Notary
 from atoll.protocol.averaging.proofs import attested_contributions, signed_limit
 from atoll.protocol.base.errors import Fault, PeerMisbehaved, TransportError, fault_of
@@ -39,6 +40,10 @@ SLOWEST_RATE = 1e4
 PATIENCE = 6
 """The failure timeouts that a reducer gets for a chunk, besides the time for its bytes."""
 ATTEMPTS = 2
+LAST_AVERAGE = -1
+"""Stands for the fragment's previous average among the roster indices."""
+LIKENESS_VALUES = 1 << 18
+"""The most values on which two contributions are compared. Chance then gives a cosine of about 0.002."""
 
 
 @dataclass
@@ -67,6 +72,27 @@ class Contributions:
         spans = [span for span, _, payloads in self.chunks if member in payloads]
         return sum(len(_overlap(span, place)) for span in spans for place in self.places)
 
+    def cosines(self, member: int, others: Iterable[int]) -> list[float]:
+        """Return the cosines of a member's contribution with those of others, and with the last average. CPU-heavy.
+
+        Each matrix has its own cosine and counts by its size, so a few large values cannot disguise a copy.
+        """
+        spans = [span for span, _, payloads in self.chunks if member in payloads]
+        overlaps = (_overlap(span, place) for place in self.places for span in spans)
+        pieces = []
+        room = LIKENESS_VALUES
+        for overlap in filter(None, overlaps):
+            if taken := overlap[:room]:
+                piece = slice(taken.start, taken.stop)
+                pieces.append((piece, self.values(member, piece)))
+                room -= len(taken)
+
+        def cosine_with(other: int) -> float:
+            total = sum(len(own) * _cosine(own, self.values(other, piece)) for piece, own in pieces)
+            return total / max(LIKENESS_VALUES - room, 1)
+
+        return [cosine_with(other) for other in (*others, LAST_AVERAGE)]
+
 
 @dataclass
 class Delivery:
@@ -78,6 +104,13 @@ class Delivery:
 
 def _overlap(first: slice, second: slice) -> range:
     return range(max(first.start, second.start), min(first.stop, second.stop))
+
+
+def _cosine(first: Floats, second: Floats) -> float:
+    """Return the cosine of two vectors, in which unknown values count as 0."""
+    one, other = (np.nan_to_num(values).astype(np.float64) for values in (first, second))
+    lengths = np.linalg.norm(one) * np.linalg.norm(other)
+    return float(one @ other / lengths) if lengths else 0.0
 
 
 def halved(params: Floats) -> NDArray[np.float16]:
@@ -146,6 +179,26 @@ class Collector:
                 averages[reducer][index] = data
                 self.fetched += layout.size(index) / layout.parameters
         await asyncio.gather(*(self._ask(PeerId(reducer), chunks) for reducer, chunks in averages.items()))
+
+    def add_last_average(self) -> None:
+        """Add the fragment's previous average in the fetched chunks, as far as the log still has it. This blocks."""
+        store = self._peer.store
+        manifest = self._peer.manifest
+        # Commits without an average can lie between two rounds.
+        entries = store.chain(hash_of(self._body), max(self._body.height - 4 * manifest.round.fragments, 0))
+        commits = (store.commit(entry.id) for entry in reversed(entries[:-1]) if entry.hashes)
+        bodies = (commit.body for commit in commits if commit is not None)
+        last = next((body for body in bodies if body.fragment == self._body.fragment), None)
+        if last is None:
+            return
+        gauge = Gauge(manifest, last.roster)
+        fetched = [span for span, _, _ in self.sent.chunks]
+        for index, entry in enumerate(last.chunks):
+            span = gauge.layout.span(index)
+            data = store.chunk(entry.hash) if span in fetched and any(entry.contributors) else None
+            if data is not None:
+                payloads = {LAST_AVERAGE: bytes(gauge.unpack(index, data).payload)}
+                self.sent.chunks.append((span, gauge.layout.codec_of(index, gauge.averages), payloads))
 
     async def _ask(self, reducer: PeerId, averages: dict[int, bytes]) -> None:
         for index, data in averages.items():

@@ -175,7 +175,8 @@ def specific_evidence(look: Look, standard: Standard) -> float:
         return min(max(standard.demanded - look.z, -MOST_SPECIFIC), MOST_SPECIFIC)
     if look.is_confirmed:
         return -MOST_SPECIFIC
-    return -SILENT_RELIEF if standard.expected < TELLING and look.is_aligned else 0.0
+    is_silent = standard.expected < TELLING or (look.hides_rows and not look.may_be_copy)
+    return -SILENT_RELIEF if is_silent and look.is_aligned else 0.0
 
 
 def general_evidence(look: Look, standard: Standard) -> float:

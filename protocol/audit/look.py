@@ -92,6 +92,8 @@ class Look:
     """The claimed rows divided by an ordinary member's if the claim is large (:mod:`.claims`), and otherwise 1."""
     can_show_multiple: bool = True
     """Whether honest work on such a claim shows more than an overstated one (:func:`.claims.shows_large_batches`)."""
+    may_be_copy: bool = False
+    """Whether the claim is large, and its update is much like another one (:func:`.claims.may_be_copy`)."""
 
     @classmethod
     def of(cls, match: Match, claimed_rows: int, steps: int) -> Look:
@@ -123,6 +125,11 @@ class Look:
     @property
     def is_aligned(self) -> bool:
         return self.alignment >= ALIGNED
+
+    @property
+    def hides_rows(self) -> bool:
+        """Whether it is of a large claim whose rows the specific test can miss although they were all trained."""
+        return self.multiple > 1 and not self.can_show_multiple
 
     @property
     def is_one_sided(self) -> bool:
@@ -176,14 +183,15 @@ class Standard:
         present_level = max((one.z / one.predicted for one in witnesses if one.predicted >= WITNESSING), default=0.0)
         must_align = look.should_align and any(one.alignment >= CLEARLY_ALIGNED for one in witnesses)
         proven_level = min(level, present_level)
-        if look.multiple == 1 or proven_level * look.predicted <= 0:
+        # A copy gets no lower standard, or it could escape by claiming three times the rows.
+        if look.multiple == 1 or look.may_be_copy or proven_level * look.predicted <= 0:
             return cls(level * look.predicted, proven_level * look.predicted, must_align)
 
         # This is what a member with an ordinary number of these very rows would show.
         ordinary = min(proven_level * diluted(look.predicted / look.highest_z, 1 / look.multiple), CLEAREST)
         overstated = ordinary / look.multiple * look.highest_z  # Its other rows look like controls.
         honest = TOLERANCE * diluted(ordinary, look.multiple) * look.highest_z
-        provable = honest if look.can_show_multiple else overstated
+        provable = overstated if look.hides_rows else honest
         return cls(level * look.predicted, provable, must_align, overstated)
 
     @property

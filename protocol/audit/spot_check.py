@@ -37,7 +37,8 @@ class Claim(NamedTuple):
     multiple: float = 1.0
     """Its rows divided by an ordinary member's if the claim is large, and otherwise 1."""
     can_show_multiple: bool = True
-    """See :class:`.look.Look`."""
+    may_be_copy: bool = False
+    """See :class:`.look.Look` for this and ``can_show_multiple``."""
 
     @property
     def rows(self) -> int:
@@ -114,6 +115,8 @@ async def spot_check(
         update = partial(sent.values, number)
         match = await prober.match(sent.weights, sent.places, update, drawn, halves[number], random)
         look = Look.of(match, claim.rows, claim.steps)
-        looks[number] = replace(look, multiple=claim.multiple, can_show_multiple=claim.can_show_multiple)
+        looks[number] = replace(
+            look, multiple=claim.multiple, can_show_multiple=claim.can_show_multiple, may_be_copy=claim.may_be_copy
+        )
         probes += len(drawn.rows) + len(drawn.controls)
     return looks, probes

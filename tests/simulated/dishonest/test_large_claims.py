@@ -16,6 +16,7 @@ pytestmark = pytest.mark.slow
 STEP = 0.1
 OTHERS = ["p1", "p2", "p3"]
 CLAIMANT = peer_id("p0")
+LAZY = "lazy, 8 times"
 
 
 @pytest.fixture(autouse=True)
@@ -23,11 +24,11 @@ def eager(monkeypatch):
     monkeypatch.setattr(allowance.Allowance, "chance", lambda *_, is_urgent: 1.0)
 
 
-def swarm_of(seed, *, is_honest, optimizer="muon"):
+def swarm_of(seed, conduct=None, *, optimizer="muon"):
     toy = ArithmeticToy(parameters=4096)
     manifest = audited(toy.manifest.replace(inner={"optimizer": optimizer}))
-    steps = dict.fromkeys(OTHERS, STEP) | {"p0": STEP / 8 if is_honest else STEP}
-    conducts = {} if is_honest else {"p0": "lazy, 8 times"}
+    steps = dict.fromkeys(OTHERS, STEP) | {"p0": STEP if conduct == LAZY else STEP / 8}
+    conducts = {"p0": conduct} if conduct else {}
     options = {"steps": steps, "probe_time": STEP / 200, "checked_means": 1000}
     swarm = AuditedSwarm(manifest, seed=seed, toy=toy, conducts=conducts, **options)
     for name in "p0", *OTHERS, "auditor":
@@ -75,7 +76,7 @@ def told(swarm, host, event):
 
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
 def test_an_overstated_claim_is_credited_at_the_others_level_and_everybody_is_told(seed):
-    swarm = swarm_of(seed, is_honest=False)
+    swarm = swarm_of(seed, LAZY)
     play(swarm, swarm.until(lambda: any("claim" in event for event in told(swarm, "p0", "audited")), 600))
     counted, credited = multiples(swarm)
     assert counted > 5
@@ -98,7 +99,7 @@ def test_an_overstated_claim_is_credited_at_the_others_level_and_everybody_is_to
     ids=["inconclusive", "found after three misses", "hidden by AdamW"],
 )
 def test_a_member_that_is_eight_times_as_fast_never_loses_any_credit(optimizer, change):
-    swarm = swarm_of(0, is_honest=True, optimizer=optimizer)
+    swarm = swarm_of(0, optimizer=optimizer)
     change_looks(swarm, lambda found: change(swarm, found))
     play(swarm, swarm.until(lambda: len(swarm.verdicts("p0")) >= 7, 600))
     counted, credited = multiples(swarm)
@@ -106,9 +107,19 @@ def test_a_member_that_is_eight_times_as_fast_never_loses_any_credit(optimizer, 
     assert told(swarm, "server", "warning") == []
 
 
+@pytest.mark.parametrize("conduct", ["near-copy", "last average"])
+def test_a_large_claim_does_not_save_a_copy_under_adamw(conduct):
+    swarm = swarm_of(0, conduct, optimizer="adamw")
+    # As with a real model, a copy points along the gradient that all rows share.
+    change_looks(swarm, lambda found: found._replace(alignments=(20.0, 20.0)))
+    play(swarm, swarm.until(lambda: "p0" in swarm.failing() or len(swarm.verdicts("p0")) >= 14, 600))
+    assert multiples(swarm)[0] > 4
+    assert swarm.failing() == {"p0"}
+
+
 @pytest.mark.long
 def test_withheld_credit_outlasts_the_auditors_findings_and_returns_whole_once_the_work_is_found():
-    swarm = swarm_of(0, is_honest=True)
+    swarm = swarm_of(0)
     is_hidden = True
 
     def an_eighth(found):

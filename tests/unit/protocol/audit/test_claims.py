@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from atoll.protocol.audit.claims import URGENT_LOOKS, LargeClaims, claim_evidence, ordinary_level
+from atoll.protocol.audit.claims import URGENT_LOOKS, LargeClaims, claim_evidence, may_be_copy, ordinary_level
 from atoll.protocol.audit.findings import Findings
 from atoll.protocol.audit.look import Look, Standard, diluted
 from atoll.protocol.audit.prober import Match
@@ -81,6 +81,28 @@ def test_a_fast_member_is_not_suspected_where_a_large_batch_hides_its_rows():
     findings.weigh(look, standard, 1)
     assert findings.suspicion == 0
     assert claim_evidence(look, standard) == 0
+
+
+def test_the_cosines_of_simulated_runs_with_adamw_and_lora_tell_copies_from_honest_work():
+    honest = [0.7, 0.71, 0.71, 0.79], [0.43, 0.26, 0.46, 0.56], [0.63, 0.65, 0.56, 0.49], [0.65, 0.0], []
+    copies = [0.98, 0.62, 0.59, 0.7], [0.79, 0.53, 0.46, 0.29], [0.75, 0.22, 0.22, 0.14], [0.56, 0.55, 0.54, 0.85]
+    assert not any(map(may_be_copy, honest))
+    assert all(map(may_be_copy, copies))
+
+
+def test_a_large_claim_that_is_like_another_update_is_suspected_until_its_updates_are_its_own():
+    own = Look(50, 6, 0.5, 7.8, 10.0, is_aligned_if_honest=True, highest_z=8.6, multiple=8, can_show_multiple=False)
+    copy = replace(own, may_be_copy=True)
+    standard = Standard.of(copy, 0.9, [WITNESS])
+    assert standard == Standard.of(replace(own, multiple=1), 0.9, [WITNESS])
+    assert claim_evidence(copy, standard) == 0
+
+    findings = Findings(0)
+    findings.weigh(copy, standard, 1)
+    assert findings.is_doubted
+    for step in range(2, 14):
+        findings.weigh(own, Standard.of(own, 0.9, [WITNESS]), step)
+    assert findings.suspicion == 0
 
 
 def test_a_claim_that_no_look_settles_gives_way_to_routine_looks():

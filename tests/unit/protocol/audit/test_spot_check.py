@@ -4,8 +4,9 @@ import asyncio
 from types import SimpleNamespace
 
 import numpy as np
+import pytest
 
-from atoll.protocol.audit.collection import draw_places
+from atoll.protocol.audit.collection import LAST_AVERAGE, Contributions, draw_places
 from atoll.protocol.audit.spot_check import (
     LARGE_CLAIM,
     MAX_MEMBERS,
@@ -16,7 +17,7 @@ from atoll.protocol.audit.spot_check import (
     rows_of_look,
     spot_check,
 )
-from atoll.protocol.diloco.layout import ChunkLayout
+from atoll.protocol.diloco.layout import EXACT, ChunkLayout
 from atoll.protocol.wire.messages import Span
 
 from ....simulated.arithmetic import ArithmeticLearner, ArithmeticProber
@@ -48,6 +49,16 @@ def test_the_z_shows_the_share_of_the_work():
     assert 0.35 < look_at(update(0, one_in=2))[0].z / honest.z < 0.65
     for false in noise(), np.zeros(SIZE, np.float32), -update(0), update(1000) + update(2000):
         assert look_at(false)[0].z < 2.5
+
+
+def test_a_copy_is_like_its_original_however_its_matrices_are_scaled():
+    original, last, own = np.random.default_rng(0).standard_normal((3, SIZE), np.float32)
+    rescaled = original * np.repeat(np.float32([1e6, 1e-3]), SIZE // 2)
+    updates = {0: original, 1: rescaled, 2: last, 3: own, 4: np.zeros(SIZE, np.float32), LAST_AVERAGE: last}
+    payloads = {member: values.tobytes() for member, values in updates.items()}
+    sent = Contributions(None, [slice(0, SIZE // 2), slice(SIZE // 2, SIZE)], [(slice(0, SIZE), EXACT, payloads)])
+    found = np.array([sent.cosines(member, [0]) for member in range(1, 6)])
+    assert found == pytest.approx(np.array([[1, 0], [0, 1], [0, 0], [0, 0], [0, 0]]), abs=0.05)
 
 
 def test_data_that_repeats_within_a_few_rounds_gives_no_controls():
