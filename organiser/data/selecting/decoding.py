@@ -33,6 +33,8 @@ _BLOCK = 1 << 20
 _MAX_BYTES = 200_000
 """The most bytes that chardet examines."""
 _LONG_ASCII = re.compile(rb"([\x00-\x7f]{24})[\x00-\x7f]+([\x00-\x7f]{24})")
+_CONTROL = re.compile("[\x80-\x9f]")
+"""What ISO 8859 makes of the € and ’ of Windows. A reading with these is no rival to the best one."""
 MIN_LEAD = 0.015
 """By how much chardet's confidence must exceed that in another text. It gives "Ł2.50" 0.024, and "£2.50" 0.020."""
 WINDOWS_LATIN = ("cp1250", "cp1252", "cp1254", "cp1257")
@@ -101,7 +103,8 @@ def find_encoding(file: IO[bytes]) -> str:
         raise UnknownEncoding("no other encoding fits its bytes")
     highest = max(confidence for _, confidence in readings.values())
     likely = {text: name for text, (name, confidence) in readings.items() if highest - confidence < MIN_LEAD}
-    best, *others = likely.values()
+    best, *_ = likely.values()
+    others = [name for text, name in likely.items() if name != best and not _CONTROL.search(text)]
     if not others:
         return best
     on_windows = {content[:_MAX_BYTES].decode(name, "replace") for name in WINDOWS_LATIN}

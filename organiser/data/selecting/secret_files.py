@@ -75,19 +75,22 @@ _PASSWORDS = (
     f"""--password ["']?{_PASSWORD_VALUE}""",
 )
 _ARGUMENTS = r"(?: ++[^\s|;&]++){0,12}? ++"
-_ARGUMENT = r""" {0,2}["']?((?<=["'])[^\s"']{3,200}|[^\s"'`,;|)]{3,200})"""
+_QUOTED = r"""(?<=["'])(?:\w[^\n"']{2,200}?(?= ?["'])|[^\s"']{3,200})"""
+_ARGUMENT = rf""" {{0,2}}["']?({_QUOTED}|[^\s"'`,;|)]{{3,200}})"""
 _PLACED_PASSWORDS = (
     r"""://(?!:pserver:)[^\s/:"'<>,]{0,100}+:(?!\d+[?#]\w+=)([^\s/"'<>]{3,200})@(?=[\w\[])""",
     # -p alone asks for the password, and -P3306 is the port.
     *(rf"{name}[\w-]*+{_ARGUMENTS}-p(?! [^\"']|\d{{1,5}}\b){_ARGUMENT}" for name in ("mysql", "mariadb")),
     f"sshpass -p{_ARGUMENT}",
+    f"docker login{_ARGUMENTS}-p{_ARGUMENT}",
+    f"redis-cli{_ARGUMENTS}-a {_ARGUMENT}",
     rf"""curl{_ARGUMENTS}(?:-u|--user) ++["']?[^\s:]*+:(?! ){_ARGUMENT}""",
 )
 _PUBLIC = re.compile(rb"(pub|public|publishable|gpg|gnupg|pgp)[ _-]?key$")
 _PLACEHOLDER = re.compile(rb"(?i)^[$%<\[{/~]|[{}]|/[a-z#]+\d?/|\.\.\.|(.)\1{5}|example|123456|abcdef")
 _SIGN = (
     r"[\w+/.~:-]{16}|://[^\s/]*@|ntfys?://|(?i:private.(key|lines)|pass(w|ph)|_pass|pwd|secret"
-    f"|mysql|mariadb|sshpass|curl |{_TRANSLATIONS}|{_TRANSLATIONS.title()})"
+    f"|mysql|mariadb|sshpass|docker login|redis-cli|curl |{_TRANSLATIONS}|{_TRANSLATIONS.title()})"
 )
 """Matches a part of every secret. It needs no backtracking, so RE2 can search for it."""
 _SEARCHED_BY_ARROW = 1 << 18
@@ -165,7 +168,7 @@ def _is_password(value: bytes) -> bool:
 
 def _is_placed_password(value: bytes) -> bool:
     """Nothing but a password stands there, so only a placeholder such as ``PASSWORD`` or ``$PASS`` is none."""
-    if re.fullmatch(rb"[A-Za-z_.-]+", value):
+    if re.fullmatch(rb"[A-Za-z_. -]+", value):
         return len(value) >= 8 and not _is_made_of_words(value)
     return _PLACEHOLDER.search(value) is None and re.search(rb"\w", value) is not None
 

@@ -86,6 +86,11 @@ def test_a_table_from_windows_with_one_kind_of_sign_is_read(read, cell, rows, ma
     assert read("a.csv", table(texts).encode("cp1252"))[0] == texts
 
 
+def test_a_reading_with_control_characters_makes_no_toss_up(read):
+    texts = ["The café sells tea for £2.50 and crème brûlée for €4.", "It’s open from nine."]
+    assert read("a.csv", "\r\n".join(["text", *texts, ""]).encode("cp1252"))[0] == texts
+
+
 def test_a_toss_up_between_encodings_is_refused(read):
     with pytest.raises(DataError, match=r'a\.csv is not UTF-8, and it could be cp1250 or .*"CSV UTF-8"'):
         read("a.csv", "item,price\r\ntea,£2.50\r\n".encode("cp1252"))
