@@ -14,9 +14,9 @@ from .cuts import projection
 from .device_batch import DeviceBatch, select
 from .huggingface.balancing import add_routing, loss_of_routing
 from .huggingface.hf import HFSpec
-from .huggingface.hf_loading import expert_stacks, outside_stage
+from .huggingface.hf_loading import outside_stage
 from .huggingface.hf_network import equip, moved, position_inputs, scored_output, use_views
-from .huggingface.tensor_kinds import tensor_kinds
+from .huggingface.tensor_kinds import expert_stacks, tensor_kinds
 from .network import NextLogits, Outputs, views_of
 from .rms_norm import RMSNorm
 from .spec import Floats, ModelSpec

@@ -17,10 +17,11 @@ from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from transformers import BitsAndBytesConfig
 from transformers.integrations import moe
-from transformers.quantizers import AutoHfQuantizer
+from transformers.quantizers.quantizer_bnb_4bit import Bnb4BitHfQuantizer
 
 from ..spec import DEQUANTIZED_AT_ONCE
-from .hf_loading import expert_stacks, unsuitable_transformers
+from .tensor_kinds import expert_stacks
+from .tested_release import unsuitable_transformers
 
 
 class Quantizer:
@@ -29,7 +30,7 @@ class Quantizer:
     Args:
         device: Where the model will be.
         dtype: The type in which the linear layers compute.
-        takes_experts: Whether the :func:`.hf_loading.expert_stacks` are quantized too.
+        takes_experts: Whether the :func:`.tensor_kinds.expert_stacks` are quantized too.
     """
 
     def __init__(self, device: torch.device, dtype: torch.dtype, *, takes_experts: bool) -> None:
@@ -37,7 +38,7 @@ class Quantizer:
         settings = BitsAndBytesConfig(
             load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_compute_dtype=dtype, bnb_4bit_use_double_quant=True
         )
-        self._of_transformers: Any = AutoHfQuantizer.from_config(settings, pre_quantized=False)
+        self._of_transformers: Any = Bnb4BitHfQuantizer(settings, pre_quantized=False)
         self._modules: set[nn.Module] = set()
         self._layers: dict[nn.Module, Any] = {}
         """The 4-bit layer that will replace each linear one."""

@@ -21,9 +21,9 @@ from atoll.protocol.base.failed_imports import explain_failed_import
 from ..files import read_settings
 from ..layer_files import EMBEDDING, HEAD, Span, layer_of
 from .multimodal import is_multimodal
+from .tested_release import unsuitable_transformers
 from .token_rows import CHANGES
 
-TESTED_TRANSFORMERS = "5.27.1"
 DEQUANTIZED = ("fp8", "mxfp8", "mxfp4")
 """The methods of quantization that transformers undoes while it loads a model, without a further package."""
 
@@ -87,7 +87,7 @@ def load_pretrained(
         multimodal: Whether the class with the towers is loaded. For some architectures, it is the only one.
         span: The pipeline stage whose layers are loaded. The others stay on the ``meta`` device.
         dequantize: The manifest's ``model.dequantize``.
-        quantize_experts: Whether ``four_bit_on`` applies to the :func:`expert_stacks` too.
+        quantize_experts: Whether ``four_bit_on`` applies to the :func:`.tensor_kinds.expert_stacks` too.
         changes: Values that replace those of the configuration.
 
     Raises:
@@ -146,19 +146,6 @@ def _quantizer(device: torch.device, dtype: torch.dtype, takes_experts: bool) ->
     return Quantizer(device, dtype, takes_experts=takes_experts)
 
 
-def expert_stacks(model: nn.Module) -> list[tuple[nn.Module, str]]:
-    """Return the module and the name of each tensor of experts that transformers multiplies with ``grouped_mm``.
-
-    A few families, such as Llama 4 and DBRX, have code of their own for their experts, and so none of these.
-    """
-    return [
-        (module, name)
-        for module in model.modules()
-        if hasattr(module, "is_transposed") and hasattr(module, "has_gate")
-        for name in ("gate_up_proj" if module.has_gate else "up_proj", "down_proj")
-    ]
-
-
 def outside_stage(module: nn.Module, span: Span, prefix: str = "") -> Iterator[str]:
     """Yield the names of a transformers model's layers and towers that a pipeline stage does not compute."""
     for name, child in list(module.named_children()):
@@ -212,16 +199,6 @@ def check_dequantizable(stored: dict[str, Any]) -> None:
             f"{start}, and atoll can only undo {', '.join(DEQUANTIZED)}; choose a copy in one of those or in 16 bits, "
             "such as the base_model on its model card, or use --from-scratch"
         )
-
-
-def unsuitable_transformers(task: str) -> ResourceError:
-    """Return the error for a release of transformers that lacks a private function which atoll corrects."""
-    import transformers
-
-    return ResourceError(
-        f"atoll cannot {task} with transformers {transformers.__version__}; upgrade atoll, or run "
-        f"`{pip_install(f'transformers=={TESTED_TRANSFORMERS}')}`"
-    )
 
 
 @functools.cache

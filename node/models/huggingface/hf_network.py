@@ -20,10 +20,10 @@ from .balancing import balancing_losses, has_balancing_loss
 from .hf_loading import (
     max_context,
     trained_parameters,
-    unsuitable_transformers,
 )
 from .hybrid import KERNELS, POSITIONS, equip_hybrid
 from .tensor_kinds import tensor_kinds
+from .tested_release import unsuitable_transformers
 from .token_rows import CHANGES
 
 

@@ -219,7 +219,7 @@ class LoraSpec(HFSpec):
     @property
     def can_quantize_experts(self) -> bool:
         """Whether the model has experts that can be held in 4 bits. peft cannot adapt them there."""
-        from .hf_loading import expert_stacks
+        from .tensor_kinds import expert_stacks
 
         return bool(expert_stacks(self.empty_base())) and not any(re.search(ROUTED, one.name) for one in self.tensors)
 

@@ -1,4 +1,4 @@
-"""Finds out which tensors of a transformers model get weight decay, and which of those Muon updates.
+"""Finds out which tensors of a transformers model get weight decay, which Muon updates, and which are experts.
 
 The shape does not tell. Mamba's ``A_log``, the biases of gpt-oss's experts and Cohere's norms of the attention heads
 have two dimensions too.
@@ -46,3 +46,16 @@ def _is_weight(name: str, parameter: nn.Parameter, module: nn.Module) -> bool:
     is_norm = type(module).__name__.endswith("Norm")
     is_vector = max(parameter.shape) == parameter.numel()  # RWKV's shares of the previous token are [1, 1, width].
     return not (is_norm or is_vector or _NO_WEIGHT.search(name.lower()))
+
+
+def expert_stacks(model: nn.Module) -> list[tuple[nn.Module, str]]:
+    """Return the module and the name of each tensor of experts that transformers multiplies with ``grouped_mm``.
+
+    A few families, such as Llama 4 and DBRX, have code of their own for their experts, and so none of these.
+    """
+    return [
+        (module, name)
+        for module in model.modules()
+        if hasattr(module, "is_transposed") and hasattr(module, "has_gate")
+        for name in ("gate_up_proj" if module.has_gate else "up_proj", "down_proj")
+    ]

@@ -7,7 +7,8 @@ import torch
 import transformers
 
 from atoll.node.models.catalog import spec_of
-from atoll.node.models.huggingface.hf_loading import expert_stacks, load_pretrained
+from atoll.node.models.huggingface.hf_loading import load_pretrained
+from atoll.node.models.huggingface.tensor_kinds import expert_stacks
 from atoll.organiser.drafts.model_choice import ModelChoice
 from atoll.organiser.drafts.model_pins import new_model_settings
 from atoll.organiser.exports.model_export import export_model

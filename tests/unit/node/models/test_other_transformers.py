@@ -8,6 +8,7 @@ import torch
 
 from atoll.node.models.catalog import spec_of
 from atoll.node.models.huggingface import hf_loading, hf_network
+from atoll.node.models.huggingface.tested_release import TESTED_TRANSFORMERS
 from atoll.protocol.base.errors import ResourceError
 from tests.support import tiny_models
 
@@ -33,4 +34,4 @@ def test_without_dequantizing_one_matrix(monkeypatch):
 
 def test_the_recommended_release_is_the_tested_one():
     constraints = (Path(__file__).parents[4] / "constraints.txt").read_text()
-    assert re.search(r"^transformers==(\S+)", constraints, re.M)[1] == hf_loading.TESTED_TRANSFORMERS
+    assert re.search(r"^transformers==(\S+)", constraints, re.M)[1] == TESTED_TRANSFORMERS
