@@ -183,7 +183,7 @@ def test_a_replay_that_departs_from_the_commits_is_refused(monkeypatch):
 @pytest.mark.parametrize(
     ("key", "value"),
     [
-        ("protocol", 14),
+        ("protocol", 99),
         ("codec.name", "lowrank"),
         ("codec.version", 2),
         ("outer.optimizer", "delayed-nesterov"),

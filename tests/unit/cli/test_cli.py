@@ -325,7 +325,7 @@ def test_a_second_bootstrap_peer_takes_all_that_stands_in_the_address_of_the_fir
 
 def test_swarm_refuses_before_it_starts_anything(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path, text = tmp_path / "run.toml", tmp_path / "text.txt"
-    text.write_text(" ".join(map(str, range(5000))))
+    text.write_text(" ".join(map(str, range(200_000))))  # A smaller text would cause a warning.
     signed = new_manifest(data=text).sign(Ed25519Signer.generate()).to_toml()
     path.write_text(signed.replace("ffn = 256", "ffn = 264"))
     code, message = failure(capsys, "swarm", "--manifest", str(path), "--out", str(tmp_path / "out"))

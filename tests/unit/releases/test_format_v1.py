@@ -73,7 +73,7 @@ def test_a_draft_is_completed_to_the_same_settings_under_todays_protocol(manifes
     completed = read_draft("draft.toml").replace(owner=manifest.owner, signature=manifest.signature)
     expected = history.upgraded(manifest.model_dump())
     numbered = file_list({"1.txt": blake3(Path("text.txt").read_bytes()).hexdigest()})  # A new run lists no names.
-    expected["data"] = expected["data"] | {"files": blake3(numbered).hexdigest()}
+    expected["data"] = expected["data"] | {"files": blake3(numbered).hexdigest(), "too_small": True}
     assert completed.canonical() == Manifest.from_dict(expected).canonical()
 
 
