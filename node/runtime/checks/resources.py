@@ -295,7 +295,8 @@ def assess(
     totals = [host.host_memory(shape, settings, size, is_pretrained=is_pretrained) for size in sizes]
     memory = next((total for total in totals if total.total <= free), totals[-1])
     disk = host.disk_space(shape, settings, is_pretrained=is_pretrained)
-    findings.append(_check_memory(memory, settings, free, options.box_size))
+    with_full_sequence = host.host_memory(replace(shape, fill=1.0), settings, sizes[-1], is_pretrained=is_pretrained)
+    findings.append(_check_memory(memory, with_full_sequence.total, settings, free, options.box_size))
     findings += _check_disks(disk, _missing_model_bytes(model, shape), folder, options.box_size)
     if is_volatile and (settings.is_offloaded or memory.total + disk.state_folder > free):
         message = f"{folder} is on a file system in RAM, so its {human_bytes(disk.state_folder)} of files take memory"
@@ -322,12 +323,18 @@ def _for_each(nodes: int) -> str:
     return f" for each of the box's {nodes} nodes" if nodes > 1 else ""
 
 
-def _check_memory(memory: host.HostMemory, settings: host.HostSettings, free: float, nodes: int = 1) -> Finding:
+def _check_memory(
+    memory: host.HostMemory, with_full_sequence: int, settings: host.HostSettings, free: float, nodes: int = 1
+) -> Finding:
+    """Compare the RAM with ``free``. On a CPU, ``memory`` rests on a guess of the longest example's length."""
     where = " with its state on disk" if settings.is_offloaded else ""
     message = (
         f"the node needs about {human_bytes(memory.total)} of RAM{where} ({human_bytes(memory.trainer)} of it for the "
         f"trainer), and {human_bytes(free)} are available{_for_each(nodes)}"
     )
+    if memory.total <= free < with_full_sequence:
+        message += f", but an example that fills the context would take {human_bytes(with_full_sequence)}"
+        return Finding("memory", "warning", message, "if the trainer is killed, free some memory or train on a GPU")
     if memory.total <= free:
         return Finding("memory", "ok", message)
     fixes = [] if settings.is_offloaded else ["use --offload disk with --state on a disk"]

@@ -53,6 +53,14 @@ def test_full_sequences_need_more_than_short_chats(readme_run, tmp_path):
     assert stated_by_node(full, tmp_path) > 1.25 * stated_by_node(readme_run, tmp_path)
 
 
+@pytest.mark.parametrize(("free", "status"), [(3.2e9, "warning"), (4e9, "ok")])
+def test_a_node_warns_if_one_long_example_would_not_fit(readme_run, tmp_path, monkeypatch, free, status):
+    monkeypatch.setattr("atoll.node.runtime.checks.resources.available_memory", lambda: free)
+    findings = assess_run(readme_run, NodeOptions("", device="cpu"), tmp_path, Survey()).findings
+    memory = next(finding for finding in findings if finding.check == "memory")
+    assert (memory.status, "fills the context" in memory.message) == (status, status == "warning")
+
+
 def test_the_server_and_the_node_agree_on_a_small_model_with_a_large_batch(tmp_path):
     manifest = new_manifest("small", batch=32)
     assert f"About {human_bytes(stated_by_node(manifest, tmp_path))} of RAM" in needs.node_hardware(manifest)
