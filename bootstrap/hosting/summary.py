@@ -37,6 +37,7 @@ from .tunnel import tunnel_url
 
 _ALL_INTERFACES = ("0.0.0.0", "::", EVERYWHERE)
 ONLY_HERE = "Only this machine can join; others need another --public-name."
+MOVE_KEY = "Move the owner's key off this server (docs/host.md)."
 
 
 @dataclass(frozen=True)
@@ -103,6 +104,10 @@ class Summary:
         is_reachable = self._is_local or self.options.has_tunnel or self.options.public_page_port is not None
         return self.folder.link.is_private and is_reachable
 
+    def _link_only_watches(self, fields: dict[str, Any]) -> bool:
+        """Return whether a link opens the page, while each node needs an invitation."""
+        return "link" in fields and self.manifest.access.admit == "ticket" and not self.folder.link.is_private
+
     def _public_url(self, local: str | None) -> str | None:
         """Return the page's URL for others, given that for this machine."""
         if not local:
@@ -137,7 +142,8 @@ class Summary:
         if os.isatty(0):
             sentences.append("Closing this terminal stops the server.")
         if not self._is_local:
-            sentences.append("For a long run, see docs/host.md.")
+            is_key_exposed = self.key is not None and self.manifest.access.admits_strangers
+            sentences.append(MOVE_KEY if is_key_exposed else "For a long run, see docs/host.md.")
         return [" ".join(sentences)]
 
     def _invitation(self, fields: dict[str, Any]) -> list[list[str]]:
@@ -147,7 +153,7 @@ class Summary:
         if self._is_local:
             start = f"Training starts once {self._needed} or more nodes run this, each with its own --state DIR:"
         commands = [*self._install(fields), join]
-        if not fields["url"]:
+        if not fields["url"] or self._link_only_watches(fields):  # :meth:`_admission` names such a link.
             return [[start, *commands]]
         if self._page(fields).rstrip("/") not in join:
             return [[f"Watch it at {self._page(fields)}"], [start, *commands]]
@@ -311,8 +317,9 @@ class Summary:
                 return ["This server has no valid link, so its page opens to nobody. To make a new one:", command]
             return [] if is_brief else ["Only those with the link can join or watch. If it leaks:", command]
         what = "To make an invitation:"
-        if "link" in fields:
-            what = f"The link only opens the page. {what}"
+        if self._link_only_watches(fields):
+            page = f"Watch it at {self._page(fields)} (this link only opens the page)."
+            what = f"{page if is_brief else 'The link only opens the page.'} {what}"
         if self.manifest.access.admit == "earned":
             what = "Strangers wait in line. To invite your own nodes and your friends, who are trusted at once:"
         return [what, f"atoll ticket issue {run} --key {self._key}"]

@@ -43,9 +43,9 @@ def check_screen(text, most_lines=24):
     assert not JARGON.search(re.sub(r"\d+ heads", "", text))  # Those are attention heads.
 
 
-def check_first_screen(text, entry="#key=", most_lines=15):
+def check_first_screen(text, entry="#key="):
     """The screen of ``atoll host`` ends with what volunteers need, and leaves out what comes later or never."""
-    check_screen(text, most_lines)
+    check_screen(text, most_lines=15)
     assert not re.search("not protected|/p2p/|new-link|anchor|ssh |owner's key", text), text
     assert re.match(f"    atoll node .*{entry}", text.splitlines()[-1]), text
 
@@ -82,10 +82,7 @@ def check_commands(say, options):
     plan = say(f"plan {options} -o short.toml")
     hosted = say(f"host {options}")
     check_screen(plan)
-    if "--admit ticket" in options:  # Three more lines say how to watch and how to invite.
-        check_first_screen(hosted, "INVITATION", most_lines=18)
-    else:
-        check_first_screen(hosted)
+    check_first_screen(hosted, "INVITATION" if "--admit ticket" in options else "#key=")
     assert wanted == alarms(plan)
     assert wanted <= alarms(hosted)
     for part in ("tokens", "server traffic", "A node needs", "http://127.0.0.1:8080", "    atoll node "):
@@ -124,6 +121,11 @@ def test_a_host_without_a_source_url_says_once_how_to_pass_atoll_on(say, monkeyp
     assert hosted.count("git archive -o atoll.zip HEAD") == ("atoll.zip" in (install or ""))
     if options != "--verbose":
         check_first_screen(hosted)
+
+
+@pytest.mark.slow
+def test_a_server_for_strangers_says_to_move_the_key(say):
+    assert "Move the owner's key" in say(f"host --preset demo --data private --admit open {PUBLIC}")
 
 
 @pytest.mark.slow
