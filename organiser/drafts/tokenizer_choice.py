@@ -97,7 +97,7 @@ def with_stand_in(draft: Draft) -> tuple[Draft, Notes]:
         folder = _local_copy()
     except (NetworkError, ConfigError) as error:
         raise type(error)(
-            f"--parameters counts the data with the tokenizer {TOKENIZER}, which is not available: {error}. Give "
+            f"the data is counted with the tokenizer {TOKENIZER}, which is not available: {error}. Give "
             "--tokenizer DIR to use another"
         ) from None
     note = f"tokens: counted with the tokenizer of {TOKENIZER}; see --tokenizer"

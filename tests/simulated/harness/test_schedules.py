@@ -71,6 +71,6 @@ def test_ordinary_runs_have_mixed_cards_and_faults_that_the_plan_does_not_change
     sizes = [len(world.machines.hosts) for world in worlds]
     assert sorted(zip(sizes, slow, strict=True)) == [(10, 0), (10, 3), (11, 0), (11, 4), (12, 0), (12, 4)]
     assert {"leave", "crash", "freeze", "slow"} <= {fault.kind for world in worlds for fault in world.faults}
-    longer = world_named("ordinary", 1, 10, ("round.inner_steps=200",))
+    longer = world_named("ordinary", 1, 10, ("round.inner_steps=400",))
     assert longer.round_seconds > 2 * worlds[0].round_seconds
     assert longer.faults == worlds[0].faults

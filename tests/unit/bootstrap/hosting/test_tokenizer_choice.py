@@ -157,7 +157,9 @@ def test_a_server_without_the_hub_warns_and_its_folder_keeps_bytes(atoll, mock, 
 @pytest.mark.slow
 def test_a_plan_counts_the_embeddings_and_the_subwords_and_downloads_once(atoll, llama, monkeypatch):
     def plan(words):
-        return json.loads(atoll(f"{PLAN} --preset 60m --data corpus --json {words}").out)
+        found = json.loads(atoll(f"{PLAN} --preset 60m --data corpus --json {words}").out)
+        del found["outlay"]["command"]  # It repeats the options.
+        return found
 
     chosen = plan("")
     plain = plan("--tokenizer bytes")

@@ -115,7 +115,7 @@ def test_long_texts_in_one_shard_are_all_validated(tmp_path, monkeypatch, has_va
     texts = {f"{name}.txt": "".join(f"{name}{number:05}\n" for number in range(6000)) for name in LANGUAGES}
     put(tmp_path / "data", {"train.txt": "x" * 999} if has_validation_files else texts)
     put(tmp_path / "data/validation", texts if has_validation_files else {})
-    samples = samples_of(tmp_path)
+    samples = samples_of(tmp_path, hold_out=True)
     assert languages_in(*samples.validation()) == set(LANGUAGES)
     batches = [samples.batch(np.arange(samples.schedule.units)), *samples.validation()]
     text = b"|".join(bytes(row[1:].tolist()) for batch in batches for row in batch.tokens)

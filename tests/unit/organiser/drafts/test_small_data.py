@@ -235,13 +235,13 @@ def test_a_plain_adapter_is_not_pulled_back_to_its_base(tmp_path):
 def test_a_small_mixture_gets_small_steps_and_epochs_for_its_main_source(make, command):
     tables, said = make(f"{command} --model chat --lora 2 --nodes 4 --data chats:75 --data other:25")
     assert (tables["data"]["packing"], tables["inner"]["batch"]) == ("single", 2)
-    assert said.count("warning") == said.count("so all is trained")
+    assert said.count("warning:") == said.count("so all is trained")
     manifest = read_draft("run.toml", digest=False)
     _, share, main = epoch_of(manifest).sources[0]
     assert share * manifest.round_tokens * manifest.budget.rounds == pytest.approx(10 * main, rel=0.01)
 
     _, said = make(f"{command} --model chat --lora 2 --nodes 4 --data chats:55 --data other:45")
-    assert said.count("warning") == said.count("so all is trained") + 1
+    assert said.count("warning:") == said.count("so all is trained") + 1
     assert "passes over other" in said
     assert "lower its weight" in said
 
