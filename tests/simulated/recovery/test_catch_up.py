@@ -304,7 +304,7 @@ def behind(swarm: Swarm, *, when_back: Callable[[Any], None]) -> None:
 def test_an_interrupted_catch_up_keeps_local_progress() -> None:
     """The first commit had come, the donors of the second failed: the way from the first one was a way from another
     head, and all that had not been handed over was dropped."""
-    swarm = build(3, seed=5, budget={"rounds": 10**6})
+    swarm = build(3, seed=6, budget={"rounds": 10**6})  # With this seed, the donor that fails is asked again.
     way: list[int] = []
     asked: list[int] = []
 

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.long_after(1)
-@pytest.mark.parametrize("seed", [2, 6, 9])  # With these, p0 calls first.
+@pytest.mark.parametrize("seed", [4, 16, 18])  # With these, p0 calls first.
 def test_a_coordinator_that_learns_of_the_run_from_a_refusal_starts_no_new_chain(seed: int) -> None:
     """A quorum of one; the others' news of the first commit has not come through."""
     swarm = Swarm(manifest(round={"quorum": 1}, budget={"rounds": 10**6}), seed=seed)
