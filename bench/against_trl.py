@@ -8,10 +8,11 @@ can run one at a time::
 
 ``atoll`` has the settings that ``atoll host --lora 8 --rehearse 0 --set round.nodes=N`` plans. The node's learners take
 turns in this process, and the protocol's codec, reducer and outer step merge their work. No average is lost.
-``trl`` starts from the same adapters, and trains the same tokens and labels in the same order. Apart from the rate,
-it has TRL's default optimizer, schedule and batch. ``untrained`` trains nothing.
+``trl`` starts from the same weights, and trains the same tokens and labels in the same order. Apart from the rate,
+it has TRL's default optimizer, schedule and batch. ``untrained`` trains nothing. With ``--lora 0``, both sides train
+all weights, and TRL needs lower ``--rates``.
 
-transformers and peft score the saved adapters of every arm. :mod:`.support.instructions` builds the examples. To try
+transformers and peft score the export of every arm. :mod:`.support.instructions` builds the examples. To try
 other defaults, use ``--half 1`` and ``--set``, so that the reported half stays untouched.
 """
 
@@ -52,7 +53,6 @@ from .support.instructions import instructions
 from .support.options import above_zero, at_least, rows_file
 
 MODEL = "distilbert/distilgpt2"
-RANK = 8
 ARMS = ("untrained", "trl", "atoll")
 RATES = (1e-3, 2e-3, 4e-3)
 TARGETS = {4: 0.005, 8: 0.01}
@@ -74,9 +74,10 @@ class Comparison:
 
     def __init__(self, folder: Path, options: argparse.Namespace, rows: Sequence[Row]) -> None:
         self._folder, self._model, self._seed = folder, options.model, options.seed
-        self._held_out = rows[: options.held_out]
-        given = {"model": options.model, "lora": RANK, "nodes": options.nodes, "rehearse": "0", "seed": options.seed}
-        given |= {"epochs": options.epochs, "settings": [f"round.nodes={options.nodes}", *options.set]}
+        self._rank, self._held_out = options.lora, rows[: options.held_out]
+        given = {"model": options.model, "nodes": options.nodes, "rehearse": "0", "seed": options.seed}
+        given |= {"lora": self._rank or None, "epochs": options.epochs}
+        given |= {"settings": [f"round.nodes={options.nodes}", *options.set]}
         for name, part in {"data": rows[options.held_out :], "val_data": self._held_out}.items():
             file = folder / f"{name}.jsonl"
             file.write_text("".join(json.dumps(row) + "\n" for row in part))
@@ -100,6 +101,7 @@ class Comparison:
         """Return what two arms must have in common to be compared."""
         return {
             "model": self._model,
+            "rank": self._rank,
             "seed": self._seed,
             "examples": len(self._examples),
             "tokens": sum(len(example["input_ids"]) for example in self._examples),
@@ -107,7 +109,7 @@ class Comparison:
         }
 
     def export(self, weights: Floats) -> Path:
-        """Write adapters as ``atoll export`` does, and return their folder."""
+        """Write weights as ``atoll export`` does, and return their folder."""
         manifest, folder = self.manifest, Path(tempfile.mkdtemp(dir=self._folder))
         metadata = Metadata("00" * 32, manifest.name, dict(manifest.model), 0, manifest.budget.rounds, 0, "00" * 32)
         export_model(Checkpoint(weights, self._tables.model, metadata, Provenance.of(manifest, "", {})), folder)
@@ -147,11 +149,11 @@ class Comparison:
         return Path(folder)
 
     @torch.no_grad()
-    def score(self, adapters: Path) -> Row:
+    def score(self, export: Path) -> Row:
         """Return the mean loss of the held-out completions' tokens, and each example's sum, without code of atoll."""
         from transformers import DataCollatorForSeq2Seq
 
-        tokenizer, model = self._tokenizer(), self._load(adapters).eval()
+        tokenizer, model = self._tokenizer(), self._load(export).eval()
         examples = []
         for row in self._held_out:
             tokens = [*tokenizer.encode(row["prompt"] + row["completion"]), tokenizer.eos_token_id]
@@ -169,12 +171,12 @@ class Comparison:
             count += int((targets != IGNORED).sum())
         return {"loss": sum(sums) / count, "example_losses": sums}
 
-    def _load(self, adapters: Path) -> Any:
+    def _load(self, export: Path) -> Any:
         from peft import PeftModel
         from transformers import AutoModelForCausalLM
 
-        base = AutoModelForCausalLM.from_pretrained(self._model, dtype=torch.float32, trust_remote_code=False)
-        return PeftModel.from_pretrained(base, adapters, is_trainable=True)
+        load = partial(AutoModelForCausalLM.from_pretrained, dtype=torch.float32, trust_remote_code=False)
+        return PeftModel.from_pretrained(load(self._model), export, is_trainable=True) if self._rank else load(export)
 
     def _tokenizer(self) -> Any:
         from transformers import AutoTokenizer
@@ -220,6 +222,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--rates", nargs="+", type=above_zero, default=RATES, help="TRL's peak rates")
     parser.add_argument("--nodes", type=int, choices=TARGETS, default=4, help="atoll's nodes (default: %(default)s)")
     parser.add_argument("--model", default=MODEL, help="a pretrained model (default: %(default)s)")
+    parser.add_argument("--lora", type=at_least(0), default=8, help="the rank (default: 8), or 0 to train all weights")
     parser.add_argument("--examples", type=at_least(1), default=400, help="those to train (default: %(default)s)")
     parser.add_argument("--held-out", type=at_least(2), default=400, help="those to score (default: %(default)s)")
     parser.add_argument("--epochs", type=above_zero, help="the length of the run (default: that of a new run)")

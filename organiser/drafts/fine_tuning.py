@@ -139,9 +139,9 @@ def padding_warnings(tokens: int | None, fill: float) -> list[str]:
 
 
 def _with_other_predictions(manifest: Manifest, examples: Examples, tally: Tally) -> Manifest:
-    """Return a new LoRA run whose nodes weigh all trained tokens about equally, as one process does."""
+    """Return a new fine-tuning run whose nodes weigh all trained tokens about equally, as one process does."""
     run = Outline.of(manifest, manifest.budget.rounds)
-    if not scaling.is_lora(run.model) or run.peers == 1 or run.is_narrow:
+    if not run.is_fine_tuning or run.peers == 1 or run.is_narrow:
         return manifest
     per_sequence = examples.context * examples.fill * tally.trained / tally.tokens
     others = min(run.peers, scaling.MAX_RATE_PEERS) - 1  # More would only bring the gradient nearer to AdamW's ε.

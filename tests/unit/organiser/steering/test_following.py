@@ -24,6 +24,7 @@ from atoll.organiser.drafts.manifest_draft import read_draft
 from atoll.organiser.drafts.recipe import values_of
 from atoll.organiser.steering import epoch_size, live_run
 from atoll.organiser.steering.changes import Change, revise
+from atoll.organiser.tuning.recipe_inputs import is_recipe_off
 from atoll.protocol.base.errors import DataError, NetworkError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
@@ -56,6 +57,8 @@ def folder(tmp_path_factory):
             for n in range(300)
         ]
         (path / "long.jsonl").write_text("\n".join(map(json.dumps, rows)))
+        pairs = [{"prompt": f"After {n} comes", "completion": f" {n + 1}."} for n in range(600)]
+        (path / "pairs.jsonl").write_text("\n".join(map(json.dumps, pairs)))
         yield path
 
 
@@ -231,6 +234,7 @@ def test_a_run_follows_a_formula_that_has_changed_since_it_was_signed(monkeypatc
 LORA = "--model base --lora 2 --context 32 --batch 1 --tokens 12160"
 """Each of the four nodes takes 95 steps, for which 0.12.0 derived the rate 8.2e-4, and 0.13.0 the rate 1e-3."""
 WAITING = f"{LORA} --overlap 0"
+ALL_WEIGHTS = "--model base --context 32 --batch 1 --tokens 12160 --overlap 0 --data pairs.jsonl"
 
 
 def stored(manifest, protocol, **tables):
@@ -275,6 +279,45 @@ def test_the_rate_of_adapters_follows_the_crowd(lora):
     alone = proposed(first, 2, "tuning.crowd=1").settings
     assert (lora.outer.momentum, first.manifest.outer.momentum, alone.outer.momentum) == (0, 0.6, 0)
     assert first.manifest.inner["adamw_lr"] / (1 - 0.6) == pytest.approx(2 * alone.inner["adamw_lr"], rel=0.02)
+
+
+def test_nodes_that_train_all_weights_on_examples_move_as_far_as_one_process(lora):
+    first = signed(ALL_WEIGHTS)
+    four = first.manifest
+    assert (four.inner["adamw_lr"], four.inner["beta1"], four.outer.lr, four.outer.momentum) == (4e-5, 0.5, 1, 0.6)
+    assert four.inner["other_predictions"] > 0
+    alone = proposed(first, 2, "tuning.crowd=1").settings
+    assert (alone.inner["adamw_lr"], alone.outer.lr, alone.outer.momentum) == (5e-5, 1, 0)
+
+    on_text = signed(ALL_WEIGHTS.replace("pairs.jsonl", "text.jsonl")).manifest
+    assert (on_text.inner["adamw_lr"], on_text.inner["beta1"], on_text.outer.lr) == (5e-5, 0.9, 0.7)
+
+
+@pytest.mark.parametrize(("rate", "keep", "followed"), [(5e-5, (), 1e-4), (2e-5, ("inner.adamw_lr",), 2e-5)])
+def test_a_stored_run_of_all_weights_keeps_only_the_rate_that_its_owner_has_set(lora, rate, keep, followed):
+    inner = {"adamw_lr": rate, "beta1": 0.9}
+    first = stored(signed(ALL_WEIGHTS).manifest, 14, inner=inner, outer={"lr": 0.7, "momentum": 0.6})
+    upgraded = after(asyncio.run(steering_of(first, 2).upgrade([])))
+    assert (recipe_of(upgraded.manifest), upgraded.manifest.tuning.keep) == (recipe_of(first.manifest), keep)
+    longer = proposed(upgraded, 5, rounds=5).settings
+    assert (longer.inner["adamw_lr"], longer.outer.momentum) == (followed, 0)
+
+
+@pytest.mark.parametrize(
+    ("words", "present", "rounds_left", "is_off"),
+    [
+        (LORA, 4, 50, True),
+        (LORA, 6, 50, False),
+        (LORA, 16, 50, False),
+        (LORA, 4, 14, False),
+        (f"{LORA} --lr 1e-3", 4, 50, False),
+        (ALL_WEIGHTS, 4, 50, True),
+    ],
+)
+def test_a_server_derives_the_rate_again_when_half_of_eight_nodes_train(lora, words, present, rounds_left, is_off):
+    manifest = signed(f"{words} --set round.nodes=8").manifest
+    forecast = Mock(prediction=Mock(replicas=present), rounds_left=rounds_left)
+    assert is_recipe_off(forecast, Mock(manifest=manifest)) == is_off
 
 
 def test_a_given_or_inherited_rate_of_adapters_never_gets_a_new_outer_momentum(lora):
