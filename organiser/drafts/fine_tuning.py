@@ -14,6 +14,7 @@ from atoll.node.sizing.shape import ModelShape
 from atoll.organiser.data.pinning import collecting
 from atoll.organiser.data.survey import Survey
 from atoll.protocol.base.units import format_count, several
+from atoll.protocol.rules.inner_optimizers import ADAMW
 from atoll.protocol.rules.manifest import Manifest
 
 from . import rehearsing, scaling, teaching
@@ -109,8 +110,9 @@ def with_data_fields(manifest: Manifest, draft: Draft, survey: Survey | None) ->
     if examples is not None and examples.fill < scaling.FULL:
         manifest = manifest.replace(data={"fill": examples.fill})
     manifest, notes = _with_rehearsal(manifest, draft, examples)
-    if examples is not None and survey is not None and survey.tally and "inner.other_predictions" not in draft.values:
-        manifest = _with_other_predictions(manifest, examples, survey.tally)
+    if examples is not None and survey is not None:
+        usual = _like_one_process(manifest, examples, survey)
+        manifest = manifest.replace(**as_tables({key: usual[key] for key in usual if key not in draft.values}))
     if manifest.data.get("chat_template") == plain_template.TEXT and "data.chat_template" not in draft.values:
         notes.add(Notes.caution(PLAIN_NOTE))
     tables = Tables.of(manifest.model_dump())
@@ -138,15 +140,36 @@ def padding_warnings(tokens: int | None, fill: float) -> list[str]:
     ]
 
 
-def _with_other_predictions(manifest: Manifest, examples: Examples, tally: Tally) -> Manifest:
-    """Return a new fine-tuning run whose nodes weigh all trained tokens about equally, as one process does."""
+def _like_one_process(manifest: Manifest, examples: Examples, survey: Survey) -> dict[str, float]:
+    """Return the settings by key with which the nodes of a new run fine-tune a pretrained model as one process does."""
     run = Outline.of(manifest, manifest.budget.rounds)
-    if not run.is_fine_tuning or run.peers == 1 or run.is_narrow:
-        return manifest
+    is_lora = scaling.is_lora(run.model)
+    is_mostly_examples = Examples.dominant(survey, manifest.data.get("weights")) is not None
+    tunes_all_weights = not is_lora and scaling.is_pretrained(run.model) and is_mostly_examples
+    if not (is_lora or tunes_all_weights) or run.peers == 1 or run.is_narrow:
+        return {}
+    values: dict[str, float] = {}
+    if survey.tally:
+        values["inner.other_predictions"] = _other_predictions(manifest, run.peers, examples, survey.tally)
+    # All weights keep their rate. Their outer step goes 1.75 to 2.25 times as far as the mean, which is about √peers.
+    if tunes_all_weights and _has_short_momentum(manifest, run):
+        values["inner.beta1"] = scaling.SHORT_BETA1
+    return values
+
+
+def _other_predictions(manifest: Manifest, peers: int, examples: Examples, tally: Tally) -> int:
+    """Return the mean trained tokens in a step of the other nodes."""
     per_sequence = examples.context * examples.fill * tally.trained / tally.tokens
-    others = min(run.peers, scaling.MAX_RATE_PEERS) - 1  # More would only bring the gradient nearer to AdamW's ε.
-    sequences = others * int(manifest.inner["batch"])
-    return manifest.replace(inner={"other_predictions": round(sequences * per_sequence)})
+    others = min(peers, scaling.MAX_RATE_PEERS) - 1  # More would only bring the gradient nearer to AdamW's ε.
+    return round(others * int(manifest.inner["batch"]) * per_sequence)
+
+
+def _has_short_momentum(manifest: Manifest, run: Outline) -> bool:
+    """Return whether AdamW's usual β₁ would delay a short run beside its outer momentum."""
+    has_both = run.optimizer == ADAMW.name and manifest.outer.momentum > 0
+    is_short = run.steps < scaling.SHORT_TUNING_STEPS
+    is_worth_it = scaling.gains_from_momentum(run.peers, manifest.budget.rounds) and not run.has_overlap
+    return has_both and is_short and is_worth_it
 
 
 def _with_rehearsal(manifest: Manifest, draft: Draft, examples: Examples | None) -> tuple[Manifest, Notes]:

@@ -46,10 +46,9 @@ class Outline:
         density: That of the ``sparse`` codec.
         delay: The rounds for which the nodes train on before an average arrives.
         has_overlap: Whether the nodes may train during a round.
-        is_on_examples: Whether the data consists of examples, and not of text.
         is_after_text: Whether these steps fine-tune on examples, in a run that has trained on text before.
         is_rehearsing: Whether the run has a ``data.rehearsal``.
-        has_tuning_momentum: Whether it has an outer momentum beside :data:`.scaling.TUNING_BETA1`. None if undecided.
+        has_lora_momentum: Whether it has an outer momentum beside :data:`.scaling.SHORT_BETA1`. None if that is open.
     """
 
     model: AnyModelConfig
@@ -64,16 +63,9 @@ class Outline:
     density: int = KEPT
     delay: float = 0.0
     has_overlap: bool = False
-    is_on_examples: bool = False
     is_after_text: bool = False
     is_rehearsing: bool = False
-    has_tuning_momentum: bool | None = None
-
-    @property
-    def is_fine_tuning(self) -> bool:
-        """Whether the run trains adapters, or from its start all weights of a pretrained model on examples."""
-        tunes_all_weights = scaling.is_pretrained(self.model) and self.is_on_examples and not self.is_after_text
-        return scaling.is_lora(self.model) or tunes_all_weights
+    has_lora_momentum: bool | None = None
 
     @property
     def is_narrow(self) -> bool:
@@ -113,10 +105,9 @@ class Outline:
             density=manifest.codec.density,
             delay=tuning.delay,
             has_overlap=rules.overlap > 0,
-            is_on_examples="packing" in manifest.data,
             is_after_text=is_after_text,
             is_rehearsing=bool(manifest.data.get("rehearsal")),
-            has_tuning_momentum=manifest.outer.momentum > 0 and inner.beta1 <= scaling.TUNING_BETA1,
+            has_lora_momentum=manifest.outer.momentum > 0 and inner.beta1 <= scaling.SHORT_BETA1,
         )
 
 
@@ -137,8 +128,8 @@ def derive(shape: ModelShape, run: Outline) -> dict[str, Scalar]:
     """Return the recipe by key, without the owner's values. A missing key has the same value for any such run."""
     inner = _inner(shape, run)
     outer = _outer(run)
-    if run.is_fine_tuning:
-        inner |= _tuning_inner(shape, run, outer)
+    if alpha := scaling.lora_alpha(run.model):
+        inner |= _lora_inner(shape, run, alpha, outer)
     if run.is_pretraining and scaling.is_swept(run.codec, run.own.get("outer.optimizer", "nesterov")):
         usual = {} if run.optimizer == MUON.name else {"inner.adamw_lr": float(inner["adamw_lr"])}
         swept = scaling.pretraining_settings(
@@ -170,19 +161,20 @@ def _inner(shape: ModelShape, run: Outline) -> dict[str, Scalar]:
     return inner
 
 
-def _tuning_inner(shape: ModelShape, run: Outline, outer: Mapping[str, Scalar]) -> dict[str, Scalar]:
+def _lora_inner(shape: ModelShape, run: Outline, alpha: float, outer: Mapping[str, Scalar]) -> dict[str, Scalar]:
     """Return the fields of ``[inner]`` with which the peers learn as one process does, under this outer step."""
     is_plain = run.own.get("outer.optimizer") == "sgd" or get_codec(run.codec).is_sparse
     usual_momentum = 0.0 if is_plain else scaling.LONE_MOMENTUM
     momentum = float(run.own.get("outer.momentum", outer.get("momentum", usual_momentum)))
-    lone_rate = scaling.lone_rate(run.model, shape, run.steps, is_rehearsing=run.is_rehearsing)
+    lone_rate = scaling.lora_rate(shape.frozen, alpha, run.steps, is_rehearsing=run.is_rehearsing)
     rate = scaling.peer_rate(lone_rate, run.peers, momentum)
     if run.is_narrow:
-        highest_lone_rate = scaling.lone_rate(run.model, shape, steps=1, is_rehearsing=True)
+        highest_lone_rate = scaling.lora_rate(shape.frozen, alpha, steps=1, is_rehearsing=True)
         rate = min(rate, scaling.peer_rate(highest_lone_rate, 1, momentum))
-    is_short = run.steps < scaling.SHORT_TUNING_STEPS
-    has_short_momentum = momentum and is_short and run.peers >= scaling.TUNING_MOMENTUM_PEERS
-    return {"adamw_lr": rate, "beta1": scaling.TUNING_BETA1 if has_short_momentum else InnerConfig().beta1}
+    has_short_momentum = (
+        momentum and run.steps < scaling.SHORT_TUNING_STEPS and run.peers >= scaling.LORA_MOMENTUM_PEERS
+    )
+    return {"adamw_lr": rate, "beta1": scaling.SHORT_BETA1 if has_short_momentum else InnerConfig().beta1}
 
 
 def _outer(run: Outline) -> dict[str, Scalar]:
@@ -193,22 +185,23 @@ def _outer(run: Outline) -> dict[str, Scalar]:
     if codec.is_sparse:
         rate = scaling.sparse_outer_rate(run.peers) if run.density > KEPT else scaling.SPARSE_OUTER["lr"]
         return {**scaling.SPARSE_OUTER, "lr": rate}
-    has_tuning_step = run.is_fine_tuning and not (codec.has_factors or run.has_overlap)
-    has_momentum = has_tuning_step and _suits_momentum(run)
+    is_lora = scaling.is_lora(run.model)
+    has_lora_step = is_lora and not (codec.has_factors or run.has_overlap)
+    has_momentum = has_lora_step and _suits_momentum(run)
     # After text, the outer momentum still holds the far longer steps of pre-training, which outweigh a short phase.
-    is_short = (run.is_fine_tuning or run.is_after_text) and run.steps < scaling.SHORT_TUNING_STEPS
+    is_short = (is_lora or run.is_after_text) and run.steps < scaling.SHORT_TUNING_STEPS
     if is_short and not has_momentum and "outer.lr" not in run.own:
-        return {"lr": scaling.TUNING_OUTER_RATE, "momentum": 0.0}
-    rate = scaling.TUNING_OUTER_RATE if has_tuning_step else scaling.outer_rate(run.peers)
+        return {"lr": scaling.LORA_OUTER_RATE, "momentum": 0.0}
+    rate = scaling.LORA_OUTER_RATE if has_lora_step else scaling.outer_rate(run.peers)
     return {"lr": rate, "momentum": scaling.LONE_MOMENTUM}
 
 
 def _suits_momentum(run: Outline) -> bool:
-    """Return whether a short fine-tuning run whose nodes wait for the rounds gets an outer momentum."""
-    if run.has_tuning_momentum is False:
-        return False  # β₁ does not follow a change, and the usual one overshoots with the momentum.
+    """Return whether a short LoRA run whose nodes wait for the rounds gets an outer momentum."""
+    if run.has_lora_momentum is False:  # β₁ does not follow a change, and the usual one overshoots with the momentum.
+        return False
     if run.own.keys() & {f"inner.{inner_optimizer(run.optimizer).rate}", "inner.beta1"}:
-        return bool(run.has_tuning_momentum)  # A given or inherited rate would move 2.5 times as far with a new one.
+        return bool(run.has_lora_momentum)  # A given or inherited rate would move 2.5 times as far with a new one.
     return not run.is_narrow and scaling.gains_from_momentum(run.peers, run.steps / run.round_steps)
 
 
@@ -226,8 +219,8 @@ def recipe(shape: ModelShape, draft: Draft, tokens: int | None, peers: int) -> d
     if tokens is None and not scaling.is_scaled(model, shape.trained):
         codec = draft.codec.kind
         is_plain = not (codec.is_sparse or codec.has_factors or has_overlap)
-        has_tuning_step = scaling.is_lora(model) and is_plain and not draft.has("outer.optimizer", "outer.momentum")
-        return {"outer.lr": scaling.TUNING_OUTER_RATE} if has_tuning_step else {}
+        has_lora_step = scaling.is_lora(model) and is_plain and not draft.has("outer.optimizer", "outer.momentum")
+        return {"outer.lr": scaling.LORA_OUTER_RATE} if has_lora_step else {}
     budget = tokens or scaling.TOKENS_PER_PARAMETER * shape.trained
 
     batch = inner.batch
@@ -257,9 +250,8 @@ def recipe(shape: ModelShape, draft: Draft, tokens: int | None, peers: int) -> d
         density=draft.codec.density,
         delay=tuning.get("delay", 0.0),
         has_overlap=has_overlap,
-        is_on_examples="packing" in data,
         is_rehearsing=bool(data.get("rehearsal")),
-        has_tuning_momentum=False if will_overlap else None,
+        has_lora_momentum=False if will_overlap else None,
     )
     return {"inner.batch": batch, "round.inner_steps": round_steps, **derive(shape, run)}
 

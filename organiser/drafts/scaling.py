@@ -4,7 +4,7 @@
 - Fine-tuning: :func:`tuning_epochs`, :func:`tuning_rates` and :func:`rehearsal_share`.
 - The round: :func:`inner_steps` and :func:`longest_round`.
 - The rates, the schedule and the weight decay: :func:`learning_rates`, :func:`schedule` and :func:`weight_decay`.
-- Its rate: :func:`lone_rate` for one process, :func:`peer_rate` for several, and :func:`gains_from_momentum`.
+- LoRA: :func:`lora_rate` for one process, :func:`peer_rate` for several, and :func:`gains_from_momentum`.
 - The outer step: :func:`outer_rate`.
 - Pre-training, with a high outer momentum and inner settings to match: :func:`pretraining_settings`.
 - The group: :func:`swarm_settings`, :func:`seats` and :func:`most_trainers`.
@@ -50,8 +50,8 @@ ADAMW_PER_MUON = 0.5
 SEQUENCES_PER_STAGE = 4
 """The smallest batch of a lane, per stage. With it, a stage computes for at most about 80 % of a step."""
 MAX_BATCH = 1 << 16
-TUNING_OUTER_RATE = 1.0
-"""Fine-tuning moves so slowly that the peers' steps point the same way. A longer outer step makes up for averaging."""
+LORA_OUTER_RATE = 1.0
+"""Adapters move so slowly that the peers' steps point the same way, and a longer outer step makes up for averaging."""
 MAX_QUORUM = 9
 """The highest default quorum with a divided batch, so that a night with few nodes does not stop a large run."""
 CROWD, SPARE_SEATS = 1.5, 4
@@ -127,8 +127,6 @@ CROWD_STEPS = 400
 """A step grows to give further nodes an example each only while this many steps are left."""
 FEW_TUNING_ROUNDS = 10
 """The rounds that fine-tuning needs if its nodes wait for them (``python -m bench.finetune averages``)."""
-ALL_WEIGHTS_RATE = 5e-5
-"""The rate of transformers' Trainer, with which one process trains all weights of a pretrained model."""
 USUAL_LORA_RATE = 2e-4
 """The rate of Unsloth's examples, which suits one process at any size."""
 BEST_LORA_RATES = {1e8: 3e-3, 1.5e9: 1e-3, 8e9: 3e-4}
@@ -144,10 +142,10 @@ FULL_RATE_STEPS = 70
 MAX_RATE_PEERS = 8
 """The most peers for which :func:`peers_factor` has been measured."""
 SHORT_TUNING_STEPS = 2000
-"""With fewer steps, fine-tuning takes the plain mean of the peers unless :func:`gains_from_momentum` holds."""
-TUNING_MOMENTUM_PEERS, TUNING_MOMENTUM_ROUNDS = 3, 8
-"""The fewest peers and rounds with which short fine-tuning has an outer momentum, which remembers 2.5 rounds."""
-TUNING_BETA1 = 0.5
+"""With fewer steps, LoRA takes the plain mean of the peers unless :func:`gains_from_momentum` holds."""
+LORA_MOMENTUM_PEERS, LORA_MOMENTUM_ROUNDS = 3, 8
+"""The fewest peers and rounds with which a short LoRA run has an outer momentum, which remembers 2.5 rounds."""
+SHORT_BETA1 = 0.5
 """AdamW's β₁ beside that outer momentum. The usual one remembers a further round, which cost 3 % (bench/figures.md)."""
 NARROW_STEPS = 2 * TUNING_STEPS
 """A run that rehearses and has fewer steps teaches little data, often facts that it repeats for up to ten epochs."""
@@ -287,18 +285,12 @@ def usual_rate(model: AnyModelConfig) -> float | None:
         return USUAL_LORA_RATE
     if model.from_scratch:
         return 6e-4 if model.init_from is None else 2e-4
-    return ALL_WEIGHTS_RATE
+    return 5e-5
 
 
 def muon_rate(adamw_rate: float) -> float:
     """Return the Muon rate to use if the organiser switches to Muon. The factor is that of the demo's two rates."""
     return round(7 * adamw_rate, 6)
-
-
-def lone_rate(model: AnyModelConfig, shape: ModelShape, steps: float, *, is_rehearsing: bool = False) -> float:
-    """Return AdamW's peak rate for one process, which fine-tunes a pretrained model in so many steps."""
-    alpha = lora_alpha(model)
-    return lora_rate(shape.frozen, alpha, steps, is_rehearsing=is_rehearsing) if alpha else ALL_WEIGHTS_RATE
 
 
 def lora_rate(parameters: int, alpha: float, steps: float, *, is_rehearsing: bool = False) -> float:
@@ -321,18 +313,18 @@ def peers_factor(peers: int) -> float:
     return math.sqrt(min(peers, MAX_RATE_PEERS))
 
 
-def peer_rate(rate: float, peers: int, momentum: float) -> float:
-    """Return the rate with which the peers move as far as one process at ``rate``, under an outer momentum."""
+def peer_rate(lone_rate: float, peers: int, momentum: float) -> float:
+    """Return the rate with which the peers move as far as one process at ``lone_rate``, under an outer momentum."""
     # The momentum carries a steady direction 1 / (1 − momentum) times as far.
-    return _rounded(rate * peers_factor(peers) * (1 - momentum))
+    return _rounded(lone_rate * peers_factor(peers) * (1 - momentum))
 
 
 def gains_from_momentum(peers: int, rounds: float) -> bool:
-    """Return whether a short fine-tuning run whose nodes wait for the rounds gets an outer momentum.
+    """Return whether a short LoRA run whose nodes wait for the rounds gets an outer momentum.
 
     A higher rate alone lets the peers drift apart within a round. The momentum lengthens only their common step.
     """
-    return peers >= TUNING_MOMENTUM_PEERS and rounds >= TUNING_MOMENTUM_ROUNDS
+    return peers >= LORA_MOMENTUM_PEERS and rounds >= LORA_MOMENTUM_ROUNDS
 
 
 def weight_decay(rate: float, steps: float) -> float:

@@ -79,7 +79,7 @@ def _unexplained(phase: Phase, shape: ModelShape, own: Collection[str]) -> set[s
     """Return the keys for which the phase's release would have derived another value, given the ``own`` ones."""
     manifest = phase.manifest
     run = Outline.of(manifest, whole_rounds(manifest, manifest, phase.outer_step), own, phase.first)
-    derived = _tuning_recipe(manifest, shape, run) if run.is_fine_tuning else derive(shape, run)
+    derived = _lora_recipe(manifest, shape, run) if scaling.is_lora(run.model) else derive(shape, run)
     values = recipe_values(manifest)
     keys = differing(values, derived)
     if run.is_pretraining and not scaling.is_pretraining(run.model):  # The run of --init-from has lowered these.
@@ -87,15 +87,15 @@ def _unexplained(phase: Phase, shape: ModelShape, own: Collection[str]) -> set[s
     return keys
 
 
-def _tuning_recipe(manifest: Manifest, shape: ModelShape, run: Outline) -> dict[str, Any]:
-    """Return the recipe of fine-tuning by key as 0.11.0 to 0.13.0 derived it. Its numbers must not change."""
+def _lora_recipe(manifest: Manifest, shape: ModelShape, run: Outline) -> dict[str, Any]:
+    """Return LoRA's recipe by key as the releases from 0.11.0 to 0.13.0 derived it. Its numbers must not change."""
     recipe = {
-        "inner.adamw_lr": _lora_rate(manifest, shape, run) if scaling.is_lora(run.model) else 5e-5,
+        "inner.adamw_lr": _lora_rate(manifest, shape, run),
         "inner.warmup": min(max(40 / run.steps, 0.02), 0.2),
         "inner.beta2": 0.95,
         "inner.weight_decay": 0.0,
     }
-    return recipe | _tuning_outer_step(run)
+    return recipe | _lora_outer_step(run)
 
 
 def _lora_rate(manifest: Manifest, shape: ModelShape, run: Outline) -> float:
@@ -111,7 +111,7 @@ def _lora_rate(manifest: Manifest, shape: ModelShape, run: Outline) -> float:
     return max(swept * math.sqrt(min(full_rate_steps / run.steps, 1)), 3e-4)
 
 
-def _tuning_outer_step(run: Outline) -> dict[str, float]:
+def _lora_outer_step(run: Outline) -> dict[str, float]:
     codec = get_codec(run.codec)
     usual_rate = 0.7 + 0.1 * min(max(math.log2(run.peers / 4), 0), 2)
     if not run.own.keys().isdisjoint(("outer.optimizer", "outer.momentum")):
@@ -119,8 +119,6 @@ def _tuning_outer_step(run: Outline) -> dict[str, float]:
     if codec.is_sparse:
         rate = scaling.sparse_outer_rate(run.peers) if run.density > KEPT else 1.0
         return {"outer.lr": rate, "outer.momentum": 0.0}
-    if not scaling.is_lora(run.model):
-        return {"outer.lr": usual_rate, "outer.momentum": 0.6}
     if run.steps < 2000 and "outer.lr" not in run.own:
         return {"outer.lr": 1.0, "outer.momentum": 0.0}
     return {"outer.lr": usual_rate if codec.has_factors or run.has_overlap else 1.0, "outer.momentum": 0.6}

@@ -225,7 +225,6 @@ def learning_rates(draft: Draft, prediction: Prediction, *, is_on_examples: bool
         is_pretraining=scaling.is_pretraining(model),
         own=inputs | {f"inner.{key}": value for key, value in rates.items()},
         has_overlap=prediction.settings.overlap > 0,
-        is_on_examples=is_on_examples,
         is_rehearsing=job.rehearsal.share > 0,
     )
     derived = {key.removeprefix("inner."): value for key, value in derive(job.shape, run).items()}

@@ -1,10 +1,8 @@
 """The measured crowd and delay, which a change writes into the manifest so that the recipe follows them."""
 
 from atoll.organiser.drafts import scaling
-from atoll.organiser.drafts.recipe import Outline
 from atoll.organiser.drafts.recipe_record import fixed_keys
 from atoll.protocol.rules.manifest import Manifest
-from atoll.protocol.rules.phases import phase_of
 
 from .forecast import Forecast, Forecaster
 
@@ -12,7 +10,7 @@ MEASURED_KEYS = frozenset({"tuning.crowd", "tuning.delay"})
 MEMORY_FACTOR = 1.4
 """They are worth a change of their own if the outer momentum remembers so many times too many or too few rounds."""
 RATE_FACTOR = 1.4
-"""The same holds if the rate of fine-tuning is so many times too high or too low, as with half the planned nodes."""
+"""The same holds if the rate of adapters is so many times too high or too low, as with half the planned nodes."""
 
 
 def measured_values(forecast: Forecast, manifest: Manifest) -> dict[str, int | float | str]:
@@ -34,7 +32,7 @@ def is_recipe_off(forecast: Forecast, forecaster: Forecaster) -> bool:
     crowd = manifest.tuning.crowd or rules.nodes or rules.quorum
     if forecast.rounds_left < scaling.FEW_ROUNDS:
         return False
-    if Outline.of(manifest, manifest.budget.rounds, first=phase_of(manifest).first).is_fine_tuning:
+    if "lora_rank" in manifest.model:
         ratio = scaling.peers_factor(crowd) / scaling.peers_factor(forecast.prediction.replicas)
         return "inner.adamw_lr" not in fixed_keys(manifest) and max(ratio, 1 / ratio) >= RATE_FACTOR
     is_swept = scaling.is_swept(manifest.codec.name, manifest.outer.optimizer)

@@ -24,7 +24,6 @@ from atoll.organiser.drafts.manifest_draft import read_draft
 from atoll.organiser.drafts.recipe import values_of
 from atoll.organiser.steering import epoch_size, live_run
 from atoll.organiser.steering.changes import Change, revise
-from atoll.organiser.tuning.recipe_inputs import is_recipe_off
 from atoll.protocol.base.errors import DataError, NetworkError
 from atoll.protocol.rules.manifest import Manifest
 from atoll.protocol.rules.phases import Phase
@@ -234,7 +233,6 @@ def test_a_run_follows_a_formula_that_has_changed_since_it_was_signed(monkeypatc
 LORA = "--model base --lora 2 --context 32 --batch 1 --tokens 12160"
 """Each of the four nodes takes 95 steps, for which 0.12.0 derived the rate 8.2e-4, and 0.13.0 the rate 1e-3."""
 WAITING = f"{LORA} --overlap 0"
-ALL_WEIGHTS = "--model base --context 32 --batch 1 --tokens 12160 --overlap 0 --data pairs.jsonl"
 
 
 def stored(manifest, protocol, **tables):
@@ -281,43 +279,21 @@ def test_the_rate_of_adapters_follows_the_crowd(lora):
     assert first.manifest.inner["adamw_lr"] / (1 - 0.6) == pytest.approx(2 * alone.inner["adamw_lr"], rel=0.02)
 
 
-def test_nodes_that_train_all_weights_on_examples_move_as_far_as_one_process(lora):
-    first = signed(ALL_WEIGHTS)
-    four = first.manifest
-    assert (four.inner["adamw_lr"], four.inner["beta1"], four.outer.lr, four.outer.momentum) == (4e-5, 0.5, 1, 0.6)
-    assert four.inner["other_predictions"] > 0
-    alone = proposed(first, 2, "tuning.crowd=1").settings
-    assert (alone.inner["adamw_lr"], alone.outer.lr, alone.outer.momentum) == (5e-5, 1, 0)
-
-    on_text = signed(ALL_WEIGHTS.replace("pairs.jsonl", "text.jsonl")).manifest
-    assert (on_text.inner["adamw_lr"], on_text.inner["beta1"], on_text.outer.lr) == (5e-5, 0.9, 0.7)
-
-
-@pytest.mark.parametrize(("rate", "keep", "followed"), [(5e-5, (), 1e-4), (2e-5, ("inner.adamw_lr",), 2e-5)])
-def test_a_stored_run_of_all_weights_keeps_only_the_rate_that_its_owner_has_set(lora, rate, keep, followed):
-    inner = {"adamw_lr": rate, "beta1": 0.9}
-    first = stored(signed(ALL_WEIGHTS).manifest, 14, inner=inner, outer={"lr": 0.7, "momentum": 0.6})
-    upgraded = after(asyncio.run(steering_of(first, 2).upgrade([])))
-    assert (recipe_of(upgraded.manifest), upgraded.manifest.tuning.keep) == (recipe_of(first.manifest), keep)
-    longer = proposed(upgraded, 5, rounds=5).settings
-    assert (longer.inner["adamw_lr"], longer.outer.momentum) == (followed, 0)
-
-
 @pytest.mark.parametrize(
-    ("words", "present", "rounds_left", "is_off"),
+    ("words", "beta1", "has_shared_divisor"),
     [
-        (LORA, 4, 50, True),
-        (LORA, 6, 50, False),
-        (LORA, 16, 50, False),
-        (LORA, 4, 14, False),
-        (f"{LORA} --lr 1e-3", 4, 50, False),
-        (ALL_WEIGHTS, 4, 50, True),
+        ("--data pairs.jsonl", 0.5, True),
+        ("--data pairs.jsonl --set inner.beta1=0.8", 0.8, True),
+        ("--data pairs.jsonl --optimizer muon", 0.9, True),
+        ("--data pairs.jsonl --overlap 5", 0.9, True),
+        ("--data pairs.jsonl --nodes 1", 0.9, False),
+        ("--data text.jsonl", 0.9, False),
     ],
 )
-def test_a_server_derives_the_rate_again_when_half_of_eight_nodes_train(lora, words, present, rounds_left, is_off):
-    manifest = signed(f"{words} --set round.nodes=8").manifest
-    forecast = Mock(prediction=Mock(replicas=present), rounds_left=rounds_left)
-    assert is_recipe_off(forecast, Mock(manifest=manifest)) == is_off
+def test_nodes_that_train_all_weights_on_examples_step_as_one_process(lora, words, beta1, has_shared_divisor):
+    usual = "--model base --context 32 --nodes 4 --batch 1 --inner-steps 10 --tokens 12160 --overlap 0"
+    inner = InnerConfig.from_table(drafted(f"{usual} {words}").inner)
+    assert (inner.adamw_lr, inner.beta1, inner.other_predictions > 0) == (5e-5, beta1, has_shared_divisor)
 
 
 def test_a_given_or_inherited_rate_of_adapters_never_gets_a_new_outer_momentum(lora):

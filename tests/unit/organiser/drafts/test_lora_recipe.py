@@ -1,6 +1,7 @@
 """Nodes that train adapters move as far as one process at its best rate."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -8,6 +9,8 @@ from atoll.node.models.config import HFModelConfig
 from atoll.node.sizing.shape import ModelShape
 from atoll.organiser.drafts import scaling
 from atoll.organiser.drafts.recipe import Outline, derive
+from atoll.organiser.tuning.recipe_inputs import is_recipe_off
+from atoll.protocol.rules.tables.tuning_section import TuningSection
 
 SHAPE = replace(ModelShape.from_preset("150m"), frozen=135_000_000)
 RUN = Outline(
@@ -63,7 +66,7 @@ def test_the_run_of_the_readme_keeps_the_recipe_with_which_its_facts_were_measur
         ({"has_overlap": True}, 0, 2),
         ({"round_steps": 50}, 0, 2),
         ({"codec": "sparse"}, 0, 2),
-        ({"has_tuning_momentum": False}, 0, 2),
+        ({"has_lora_momentum": False}, 0, 2),
         ({"own": {"inner.beta1": 0.9}}, 0, 2),
         ({"own": {"outer.momentum": 0.8}}, 0.8, 2),
         ({"own": {"outer.optimizer": "sgd"}}, 0, 2),
@@ -75,3 +78,20 @@ def test_the_rate_makes_up_for_the_peers_and_for_the_outer_momentum(changes, mom
     assert found.get("outer.momentum", momentum) == momentum
     assert found["inner.adamw_lr"] / (1 - momentum) == pytest.approx(factor * lone_rate, rel=0.01)
     assert found.get("inner.beta1", 0.9) == (0.5 if momentum else 0.9)
+
+
+@pytest.mark.parametrize(
+    ("present", "rounds_left", "keep", "is_off"),
+    [
+        (4, 50, (), True),
+        (6, 50, (), False),
+        (16, 50, (), False),
+        (4, 14, (), False),
+        (4, 50, ("inner.adamw_lr",), False),
+    ],
+)
+def test_a_server_derives_the_rate_again_when_half_of_eight_nodes_train(present, rounds_left, keep, is_off):
+    tuning = TuningSection(keep=keep, recipe=("inner.adamw_lr=0.001",))
+    manifest = SimpleNamespace(model={"lora_rank": 8}, round=SimpleNamespace(nodes=8), tuning=tuning)
+    forecast = SimpleNamespace(prediction=SimpleNamespace(replicas=present), rounds_left=rounds_left)
+    assert is_recipe_off(forecast, SimpleNamespace(manifest=manifest)) == is_off
