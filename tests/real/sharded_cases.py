@@ -70,9 +70,9 @@ class Cancelled(Exception):
     pass
 
 
-def exercise(learner, host):
+def exercise(learner, host, batch):
     """Train as the trainer child does, with orders between steps and within one, and a cancelled step."""
-    batch, size = learner.inner.batch, len(host)
+    size = len(host)
     frozen = torch.zeros(size)
     shift = torch.from_numpy(np.random.default_rng(0).normal(0, 1e-3, size).astype(np.float32))
 
@@ -141,7 +141,7 @@ def run_case(ranks, case):
             learner._obey()
             ranks.add_up(learner.local.state.loss_scale.value if learner.local.state.loss_scale else 0)
             return None
-        losses, frozen = exercise(learner, host)
+        losses, frozen = exercise(learner, host, inner.batch)
         ranks.tell(sharded_learner._Proceed(False))
         scale = learner.local.state.loss_scale.value if learner.local.state.loss_scale else 0
         scales = ranks.add_up(scale)
@@ -149,6 +149,7 @@ def run_case(ranks, case):
         expected_losses, expected_frozen = exercise(
             Learner(model, inner, 100, 1, samples, expected, device="cpu", micro_batch=MICRO_BATCH),
             expected,
+            inner.batch,
         )
     gc.collect()
     change = np.linalg.norm(expected - start)

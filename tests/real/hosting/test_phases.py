@@ -93,7 +93,7 @@ def test_nodes_follow_every_kind_of_change(tmp_path):
 
         train_in(0, a, b)
         trainer, second = a.trainer(), a.wait_for("digest", outer_step=2)
-        run("set", "inner.lr=0.01", "inner.batch=3", "round.inner_steps=80", "codec.name=float16")
+        run("set", "inner.lr=0.01", "round.inner_steps=80", "codec.name=float16")
         train_in(1, a, b)
         assert a.all("commit", phase=1, averaged=True)[0]["outer_step"] == a.last("phase")["outer_step"] + 1
         run("set", "--data", other)
@@ -107,7 +107,7 @@ def test_nodes_follow_every_kind_of_change(tmp_path):
         assert (a.state / "optimizer.state").exists()
         a.wait_for("progress", state="paused")
         assert answer(here, "status", "--state", a.state, "--max-age", 60)["healthy"]
-        run("resume", "round.overlap=5")
+        run("resume", "round.overlap=5", "inner.batch=3")  # Either needs a new trainer.
         train_in(4, a, b)
 
         run("rewind", "--to", 2, "budget.rounds=4")
