@@ -10,15 +10,18 @@ from typing import Any
 
 import pytest
 import typer.main
+from blake3 import blake3
 from hypothesis import HealthCheck, settings
 
 from atoll import hub_code
 from atoll.node.devices.precisions import INSTRUCTION_LIMIT
+from atoll.protocol.rules import manifest
 from tests.sim.network import SimNetwork
 
 from .forks.pool import ONE_THREAD, Pool
 from .forks.program import Program
 from .support import kernel_cache
+from .support.patching import override
 
 # Shared helpers explain their failed assertions as tests do.
 pytest.register_assert_rewrite("tests.simulated.support")
@@ -38,7 +41,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         type=int,
         default=0,
         metavar="N",
-        help="change the seed of every simulated network, to find tests that pass only with one seed",
+        help="in tests/simulated, change every network's seed and every run id, to find tests that need one of them",
     )
     parser.addoption("--cold", action="store_true", help="start every process afresh, and none as a fork")
 
@@ -47,6 +50,9 @@ def pytest_configure(config: pytest.Config) -> None:
     hub_code.forbid()  # Most tests run the code of atoll's processes in this one.
     # Tests compare the CPU's results with float32 references. Every child inherits this, unlike an ATOLL_ variable.
     os.environ[INSTRUCTION_LIMIT] = "AVX512_CORE_VNNI"
+    if number := config.getoption("--luck"):
+        # A new protocol changes every run id, and with it the order of coordinators. Some modules sign on import.
+        override(manifest, "blake3", functools.partial(blake3, derive_key_context=f"luck {number}"))
     kernel_cache.share()
     if config.getoption("numprocesses", None) and "PYTEST_XDIST_WORKER" not in os.environ:
         kernel_cache.fill()  # Otherwise each worker would compile the kernels.

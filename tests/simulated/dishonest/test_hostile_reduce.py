@@ -303,7 +303,7 @@ def test_a_peer_that_sends_each_chunk_just_before_the_timeout_is_dropped(
     assert swarm.named("void") == []
     assert len(swarm.commits) == 2
     seconds = swarm.commit_times()[1] - swarm.commit_times()[0]
-    assert seconds < 20.0, "twice to three times the transfer, of the 40 until the deadline"
+    assert seconds < 3 * 8.0, "a reducer may take three times the transfer, and the deadline has room for four"
     named = {(fields["peer"], fields["fault"]) for _, _, fields in swarm.named("refused")}
     leads = swarm.named("seal")[-1][2]["coordinator"] == slow
     assert named == {(slow, "slow")} or (leads and role == "reducer" and not named), "who leads does not name itself"

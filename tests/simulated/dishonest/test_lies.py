@@ -23,6 +23,7 @@ from ..fairness import penalties_of
 from ..lanes import StagedRun, staged_manifest
 from ..liars import GROSS, RIDES, checked, dishonest
 from ..support.device_islands import Hosts, Mixed, swarm_of
+from ..support.leaders import lead_in_order
 from ..support.small_swarms import run as finish
 from ..swarm import Swarm
 
@@ -179,6 +180,9 @@ def test_without_robust_merging_a_reducer_can_drop_the_others(monkeypatch):
 def test_a_small_lie_is_found_by_sampling_and_its_finder_tells_the_others(monkeypatch):
     drawn = checking.Checker._is_drawn
     monkeypatch.setattr(checking, "SAMPLED", 3.0)
+    # The finder leads, and ends its sample before it proposes. Otherwise the others might vote before it tells them.
+    lead_in_order(monkeypatch, "p0")
+    monkeypatch.setattr(checking, "SAMPLE_WAIT", 10.0)
     monkeypatch.setattr(checking.Checker, "_is_drawn", lambda self, digest: self._state.me == 0 and drawn(self, digest))
     swarm = dishonest(4, {"p2": "subtle"}, run_of(chunks=64), bandwidth=1e4).play(2)
     assert {name for _, name, _ in swarm.named("lie")} == {"p0", "p1", "p3"}
@@ -279,7 +283,8 @@ def test_a_leader_cannot_propose_an_average_of_a_chunk_that_it_was_not_given(uns
 @pytest.mark.parametrize("after", [0.2, 0.5])
 def test_members_that_crash_midway_make_nobody_look_guilty(peers, victims, after, monkeypatch):
     monkeypatch.setattr(checking, "SAMPLED", 0.4)
-    swarm = dishonest(peers, {}, run_of(chunks=64), bandwidth=1e4)
+    # On these links, a coordinator needs 3 s to send its commit. With a shorter timeout it would miss the next call.
+    swarm = dishonest(peers, {}, run_of(chunks=64, round={"silence": 6.0}), bandwidth=1e4)
 
     def crash(name, event, fields):
         if event == "seal" and name == "p0" and swarm.rounds and swarm.best.outer_step == 1:
