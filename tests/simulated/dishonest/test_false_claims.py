@@ -467,8 +467,6 @@ def commits_of_short_rounds(lie: Lie | None) -> int:
 @pytest.mark.parametrize(
     ("lie", "share"),
     [
-        (say_that_a_round_goes_on, 0.3),
-        (call_and_give_up_again_and_again, 0.25),
         (lead_and_never_sign, 0.35),
         (lead_one_alone_and_never_sign, 0.2),
         (lead_one_alone_and_only_propose, 0.2),
@@ -487,7 +485,10 @@ def commits_despite(*, wait_per_call: float, other_waits: float) -> float:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("lie", [take_no_part, say_that_somebody_else_has_called, say_that_an_earlier_one_has_called])
+@pytest.mark.parametrize(
+    "lie",
+    [take_no_part, say_that_somebody_else_has_called, say_that_an_earlier_one_has_called, say_that_a_round_goes_on],
+)
 def test_backoff_shortens_the_wait_for_a_peer_that_joins_no_call(lie: Lie) -> None:
     """A call waits T/2 and a step for a penalised member, and checks that every T/10.
 
@@ -496,6 +497,14 @@ def test_backoff_shortens_the_wait_for_a_peer_that_joins_no_call(lie: Lie) -> No
     """
     least = commits_despite(wait_per_call=T / 2 + STEP + T / 10, other_waits=3 * T + len(HONEST) * T / 2)
     assert commits_of_short_rounds(lie) >= least
+
+
+@pytest.mark.long
+def test_backoff_limits_the_waits_for_a_peer_that_calls_and_gives_up() -> None:
+    """It costs as much as a peer that joins no call. Once in the window, it also holds the others twice for 4T."""
+    other_waits = 3 * T + len(HONEST) * T / 2 + 2 * 4 * T
+    least = commits_despite(wait_per_call=T / 2 + STEP + T / 10, other_waits=other_waits)
+    assert commits_of_short_rounds(call_and_give_up_again_and_again) >= least
 
 
 @pytest.mark.long
