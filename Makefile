@@ -75,9 +75,12 @@ endif
 
 # Real processes spend half of their time waiting for each other, so three such tests share two cores.
 BENCHMARKS := tests/real/test_bench.py::test_a_benchmark_runs
-# A server audits at a low priority, so beside other tests it would not catch a cheat before the run ends.
-PART_alone := tests/real/hosting/test_audited_homes.py
-PART_real := -n 3 --dist loadgroup tests/real --deselect $(BENCHMARKS) --ignore $(PART_alone)
+# A server audits at a low priority, so beside other tests it would take too long to catch a cheat.
+AUDITED := tests/real/hosting/test_audited_homes.py \
+    tests/real/hosting/test_earned_seats.py::test_the_server_admits_an_honest_stranger_and_removes_a_lazy_one
+# The 32 nodes leave no memory for other tests on a machine with 24 GB.
+PART_alone := $(AUDITED) tests/real/test_large_swarm.py
+PART_real := -n 3 --dist loadgroup tests/real $(addprefix --deselect ,$(BENCHMARKS) $(PART_alone))
 PART_bench := -n 3 --dist loadgroup $(BENCHMARKS)
 # These tests use only a virtual clock, so they pass however little CPU time they get. The harness's tests start processes.
 PART_simulated := $(PER_CORE) --dist worksteal tests/simulated --ignore tests/simulated/harness
