@@ -1,6 +1,7 @@
 """A server tunes a simulated run under the owner's permission, and a stolen one gets no further."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -10,9 +11,10 @@ from atoll.bootstrap.hosting.tuning.tuner import Outcome, Request
 from atoll.bootstrap.monitor.board import Board
 from atoll.bootstrap.monitor.history import History
 from atoll.cli.output.phase_history import describe_history, history_of
+from atoll.organiser.steering import proposer
 from atoll.organiser.steering.changes import Change
 from atoll.organiser.steering.withdrawal import propose_withdrawal
-from atoll.protocol.base.errors import PeerMisbehaved
+from atoll.protocol.base.errors import PeerMisbehaved, UsageError
 from atoll.protocol.phases.consenting import Answer, ask_consent
 from atoll.protocol.phases.gossip import fetch_phases
 from atoll.protocol.phases.log import PhaseLog
@@ -30,7 +32,8 @@ from ..support.tuned_run import NODES, TunedRun
 
 
 @pytest.mark.long
-def test_the_server_tunes_up_and_down_and_a_late_newcomer_and_the_verifier_accept_it(tmp_path):
+def test_the_server_tunes_up_and_down_and_a_late_newcomer_and_the_verifier_accept_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(proposer, "epoch_tokens", AsyncMock(side_effect=UsageError("nobody knows the data's size")))
     run = TunedRun(tmp_path)
 
     async def scenario(terminal):
