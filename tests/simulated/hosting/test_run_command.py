@@ -132,6 +132,8 @@ def test_an_extension_by_epochs_says_that_the_volunteers_have_exited(monkeypatch
         assert "an epoch has 384 tokens" in by_epochs.notes
         assert any(note.startswith("768 tokens are ") for note in by_epochs.notes)
         assert "padding" not in str(by_epochs.warnings)
+        by_half = await propose_extension(steering, NOTHING, epochs=0.5)
+        assert any(note.startswith("192 tokens are ") for note in by_half.notes)
         by_tokens = await propose_extension(steering, NOTHING, tokens=5000)
         assert "are only 500 tokens of this data" in str(by_tokens.warnings)
 

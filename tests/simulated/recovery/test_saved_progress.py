@@ -51,6 +51,25 @@ def crash_after(swarm: Swarm, event: str, step: int, delay: float, back: float, 
     swarm.hooks.append(look)
 
 
+def test_a_slow_disk_gets_the_weights_of_the_frozen_moment() -> None:
+    """The peer trains on while its progress is written. Later weights would not match the saved count of steps."""
+    swarm, saved = build(), []
+
+    def seconds(function: Any, args: tuple[Any, ...], _: Any) -> float:
+        if getattr(function, "__name__", "") != "save_progress":
+            return 0.0
+        saved.append((args[1], args[1].copy()))
+        return 10 * STEP
+
+    async def main() -> None:
+        await asyncio.sleep(15.0)
+
+    override(swarm.network, "offload_seconds", seconds)
+    swarm.network.run(main())
+    assert saved
+    assert all((written == frozen).all() for written, frozen in saved)
+
+
 @pytest.mark.long_after(2)
 @pytest.mark.parametrize("power_cut", [False, True])
 @pytest.mark.parametrize("back", [1.0, 25.0])

@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -229,6 +230,14 @@ def test_a_client_listens_for_nobody_elsewhere(
         code, message = failure(capsys, *node, "--client", option, "/ip4/203.0.113.8/tcp/31337")
         assert code == 2
         assert option in message
+
+
+def test_each_cap_limits_its_own_direction(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(life, "run_node", run_node := AsyncMock(return_value=0))
+    caps = ["--max-upload", "8Mbit", "--max-download", "40Mbit"]
+    assert command_line.run(["node", ADDRESS, "--state", str(tmp_path), *caps]) == 0
+    options = run_node.call_args.args[0]
+    assert (options.caps.upload, options.caps.download) == (1e6, 5e6)
 
 
 def test_address_file_with_too_much_in_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -76,7 +76,7 @@ def test_a_missing_commit_makes_the_history_incomplete(folder, capsys, height, r
     next(folder.glob(f"store/log/{height:012d}*")).unlink()
     code, report = verify(capsys, folder)
     assert (code, report["missing"], report["replayed"]) == (0, [[height, height]], replayed)
-    assert verify(capsys, folder, "--complete")[0] == 10
+    assert verify(capsys, folder, "--complete")[0] == verify(capsys, folder, "--complete", "--no-replay")[0] == 10
 
 
 def record_head(folder, height):

@@ -197,6 +197,14 @@ def test_a_flapping_condition_gives_at_most_ten_messages_a_day(run, period):
     assert 1 <= sum("disk" in title for title in titles) <= 10
 
 
+def test_a_condition_that_returns_every_other_day_is_told_each_time(run):
+    for _ in range(6):
+        titles = run.go(HOUR, advances=False, peers=[], full_disks=["full"], tick=10 * MINUTE)
+        titles += run.go(HOUR, advances=False, peers=[], tick=10 * MINUTE)
+        assert sum("disk" in title for title in titles) == 2, "its beginning and its end"
+        run.go(2 * DAY, advances=False, peers=[], tick=DAY)
+
+
 def test_a_stream_of_new_suspects_gives_a_few_messages_without_their_markup(run):
     titles, rng = [], random.Random(0)
     for _ in range(100):

@@ -97,6 +97,12 @@ def test_uploads_are_regular_tagged_and_bounded_and_a_restart_repeats_none(hub, 
     assert {path.name for path in (tmp_path / "publish").iterdir()} == {"export.out", "export.err"}
 
 
+def test_the_step_at_which_a_run_stops_is_due_within_the_interval_but_only_once(hub, observer):
+    observer.follow(range(4))
+    job = Publisher(observer, PublishOptions(NAME, HOUR, 2, True, None))
+    assert [job.is_due(4), job.is_due(4, is_last=True), job.is_due(3, is_last=True)] == [False, True, False]
+
+
 def warnings_of(observer):
     return [event for event in observer.events if isinstance(event, str)]
 

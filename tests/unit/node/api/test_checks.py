@@ -248,6 +248,15 @@ def test_the_sampler_has_a_length_and_epochs():
     assert epochs[0] != epochs[1]
 
 
+def test_the_sampler_yields_no_more_of_a_revoked_lease():
+    kept, revoked = sampler(100), sampler(100)
+    order = list(kept)
+    indices = iter(revoked)
+    assert [next(indices), next(indices)] == order[:2]
+    revoked.set_generation(1)
+    assert next(indices) == order[7], "the first unit of the next lease"
+
+
 @pytest.mark.parametrize("expect", [len, lambda loader: loader.sampler.set_epoch(0)])
 def test_one_pass_still_lasts_the_whole_run_and_warns_a_loop_that_expects_an_epoch(expect):
     assert sum(1 for _ in DataLoader(range(10), sampler=sampler(10))) == 35

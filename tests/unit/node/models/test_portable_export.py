@@ -15,8 +15,10 @@ from atoll.__main__ import run
 from atoll.node.data.tokens.tokenizer import ByteTokenizer
 from atoll.node.models.catalog import spec_of
 from atoll.organiser.exports.model_export import export_model
+from atoll.organiser.exports.modelfile import modelfile
 from tests.support import tiny_models
 
+from ..data import chats
 from .hf_models import TOKENS, checkpoint, edit, pinned
 
 pytestmark = pytest.mark.slow
@@ -103,6 +105,14 @@ def test_a_template_that_ollama_cannot_have_is_named(llama, tmp_path, capsys):
     export_model(checkpoint(config, spec_of(config).initial(), data=data), tmp_path / "out")
     assert "cannot be translated for Ollama" in capsys.readouterr().err
     assert (tmp_path / "out/Modelfile").read_text().splitlines()[1:] == ["FROM ./model.gguf"]
+
+
+def test_ollama_gets_no_second_bos_whoever_speaks_first(tmp_path):
+    template = "{{ bos_token }}{% for m in messages %}<turn>{{ m.role }} {{ m.content }}<end>{% endfor %}"
+    template += "{% if add_generation_prompt %}<turn>assistant {% endif %}"
+    text = modelfile(chats.make_tokenizer(tmp_path), chats.config(chat_template=template))
+    for role in ("system", "user"):
+        assert f'(eq $last "start") (eq .Role "{role}") }}}}{{{{ "<turn>{role} " }}}}' in text
 
 
 def test_ollama_gets_the_converted_file_and_an_outdated_one_is_named(llama, tmp_path, capsys):

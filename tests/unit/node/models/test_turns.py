@@ -95,15 +95,14 @@ def test_rows_stay_frozen_for_a_tuned_model_and_for_text(new, small_corpus, tmp_
         new(model=base, lora=2, stages=2)
 
 
-@pytest.mark.long_after(1)
 @pytest.mark.parametrize(
     ("options", "flags"),
     [
         ({"vocab": 290}, {"lora": 2}),
-        ({"vocab": 291, "tied": False}, {"lora": 2, "stages": 2}),
-        ({"family": "gemma3_text"}, {"lora": 2}),
-        ({"family": "gpt2", "vocab": 290}, {"lora": 2, "optimizer": "muon"}),
-        ({"vocab": 290}, {}),
+        pytest.param({"vocab": 291, "tied": False}, {"lora": 2, "stages": 2}, marks=pytest.mark.long),
+        pytest.param({"family": "gemma3_text"}, {"lora": 2}, marks=pytest.mark.long),
+        pytest.param({"family": "gpt2", "vocab": 290}, {"lora": 2, "optimizer": "muon"}, marks=pytest.mark.long),
+        pytest.param({"vocab": 290}, {}, marks=pytest.mark.long),
         ({"vocab": 290}, {"stages": 2}),
     ],
 )

@@ -5,6 +5,7 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,6 +14,7 @@ from atoll.node.models.catalog import spec_of
 from atoll.node.models.config import read_model_table
 from atoll.node.models.export import Metadata, save
 from atoll.organiser.exports.past_weights import Wanted, earlier_steps, read_wanted
+from atoll.protocol.base.errors import UsageError
 
 FIXTURES = Path(__file__).parents[3] / "fixtures"
 LINEAR = {"decay": "linear", "final_lr": 0.0, "warmup": 0.05}
@@ -64,6 +66,13 @@ def test_a_folder_of_checkpoints_gives_the_steps_that_it_has(tmp_path, capsys):
     ):
         assert run(["export", str(source), "-o", str(tmp_path / "out"), option]) != 0
         assert words in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("flags", "average"), [([], None), (["--average"], True), (["--no-average"], False)])
+def test_the_command_passes_on_the_choice_of_a_mean(tmp_path, monkeypatch, flags, average):
+    monkeypatch.setattr("atoll.cli.commands.export.read_source", read_source := Mock(side_effect=UsageError("enough")))
+    assert run(["export", str(tmp_path), "-o", str(tmp_path / "out"), *flags]) == 2
+    assert read_source.call_args.args[2].average is average
 
 
 @pytest.mark.slow
