@@ -5,6 +5,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from atoll.protocol.codecs import kernels
+
 from ..churn import collect_rarely
 
 
@@ -14,3 +16,12 @@ def rare_collections() -> Iterator[None]:
     collect_rarely()
     yield
     gc.set_threshold(*before)
+
+
+@pytest.fixture(scope="package", autouse=True)
+def compiled_kernels() -> None:
+    """Use numba from the first test on, so that the course of a simulation does not depend on earlier tests.
+
+    numpy rounds the coefficients of robust merging differently. That changes the commits' ids, and so who coordinates.
+    """
+    kernels.warm_up()

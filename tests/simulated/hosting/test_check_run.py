@@ -21,7 +21,10 @@ from ..support.tuned_run import NODES, TunedRun
 from ..swarm import LAYERS, manifest
 from ..tickets import SECOND
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif("config.getoption('--luck')", reason="the script computes the true run id by itself"),
+]
 
 STRANGER = FastSigner("stranger")
 

@@ -33,7 +33,8 @@ def test_a_peer_whose_trainer_died_between_rounds_still_calls_in_its_turn():
 
 
 def test_reducers_do_not_wait_for_a_member_that_has_restarted():
-    swarm = elastic_swarm([2.0] * 4, **LONG_ROUNDS)
+    # The restarted peer needs up to 3 s to reconnect over these full links, which must be less than the timeout.
+    swarm = elastic_swarm([2.0] * 4, rules={"silence": 6.0}, **LONG_ROUNDS)
 
     async def main():
         await until(lambda: swarm.best.outer_step >= 2)

@@ -19,6 +19,7 @@ from tests.sim.network import SimNetwork
 
 from ..support.elastic_swarms import LONG_ROUNDS, contributors, elastic_swarm, entry, play, until
 from ..support.home_links import homes
+from ..support.leaders import lead_in_order
 from ..support.small_swarms import SILENCE
 from ..swarm import round_of
 
@@ -192,7 +193,9 @@ def test_a_round_in_which_two_of_four_abstain_ends_long_before_its_deadline(monk
     assert max(ends) - began < 4 * SILENCE
 
 
-def test_a_candidate_that_cannot_reach_a_third_of_the_members_lets_others_lead():
+def test_a_candidate_that_cannot_reach_a_third_of_the_members_lets_others_lead(monkeypatch):
+    # The two cannot hear p0. If they led a few rounds in a row, it would have waited long enough to insist on its turn.
+    lead_in_order(monkeypatch, "p0", last=("p1", "p2"))
     swarm, since = elastic_swarm([0.3] * 6), []
 
     async def main():
