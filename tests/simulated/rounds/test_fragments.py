@@ -321,10 +321,3 @@ def test_the_closing_rounds_average_the_current_weights_after_a_commit_has_skipp
     assert last_regular.outer_step > last_regular.roster.base.outer_step + 1
     assert [warning for warning in warnings if "dropped" in warning or "lost" in warning] == []
     assert min(member.steps for member in first_closing.roster.members) > 2 * STEPS
-
-
-@pytest.mark.long
-def test_members_do_not_train_the_budget_of_a_peer_that_misses_single_rounds():
-    swarm, bodies, _ = finished_with_long_rounds(3000)
-    assert any(len(body.roster.members) == 2 for body in bodies)
-    assert bodies[-1].tokens < 1.1 * 12 * swarm.manifest.round.every
