@@ -5,7 +5,7 @@
 #   VENV     the folder of the environment (default: .venv)
 #   NODES    the number of nodes in `make swarm` (default: 4)
 #   ARGS     extra arguments for `atoll swarm`; with `make test`, pytest runs with these instead of the usual selection
-#   PARTS    the parts of `make test-slow` and `make test-long` (default: other simulated real, for the latter also bench alone)
+#   PARTS    the parts of `make test-slow` and `make test-long` (default: other simulated real, for the latter also luck bench alone)
 #   REPORTS  the folder for the tests' JUnit reports (default: .reports)
 #   LOCK     the versions to install (default: constraints.txt); a new environment with LOCK=/dev/null gets the newest ones
 # pip's own settings (PIP_INDEX_URL, PIP_FIND_LINKS, PIP_CERT, ...) apply.
@@ -14,7 +14,7 @@ PYTHON ?=
 VENV ?= .venv
 NODES ?= 4
 ARGS ?=
-PARTS ?= other simulated real $(if $(filter test-long,$@),bench alone)
+PARTS ?= other simulated real $(if $(filter test-long,$@),luck bench alone)
 REPORTS ?= .reports
 LOCK ?= constraints.txt
 
@@ -84,6 +84,8 @@ PART_real := -n 3 --dist loadgroup tests/real $(addprefix --deselect ,$(BENCHMAR
 PART_bench := -n 3 --dist loadgroup $(BENCHMARKS)
 # These tests use only a virtual clock, so they pass however little CPU time they get. The harness's tests start processes.
 PART_simulated := $(PER_CORE) --dist worksteal tests/simulated --ignore tests/simulated/harness
+# The quick and slow simulations again, with other run ids and other random numbers. Of two -m, pytest takes the last.
+PART_luck := $(PART_simulated) --luck 1 -m 'quick or not long'
 PART_other := $(PER_CORE) --dist worksteal tests/unit tests/cuda tests/gpu tests/simulated/harness
 # A part runs even if an earlier one fails.
 EACH_PART = @code=0; set -x; \
