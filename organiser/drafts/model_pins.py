@@ -368,7 +368,8 @@ def add_default_targets(table: dict[str, Any]) -> None:
     is_new_lora = "lora_rank" in table and not table.keys() & {"lora_targets", "init_from", "weights_hash"}
     if not is_new_lora:
         return
-    if targets := default_targets(_hf_spec(table).empty_base()):
+    spec = _hf_spec(table)
+    if targets := default_targets(spec.empty_base(), is_multimodal=bool(spec.config.multimodal)):
         table["lora_targets"] = targets
 
 

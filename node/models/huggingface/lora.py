@@ -26,14 +26,17 @@ _PEFT_PREFIX = "base_model.model."
 _PEFT_ROWS = ".token_adapter.trainable_tokens_delta"
 
 
-def default_targets(model: Any) -> str | None:
+def default_targets(model: Any, *, is_multimodal: bool) -> str | None:
     """Return the ``lora_targets`` of a new run, or None for a model that ``all-linear`` suits.
 
     Routers and routed experts get no adapters. A Mamba layer gets one only on its input projection, because it passes
     the weights of its other linear layers to a fused kernel, which would bypass their adapters. Nor do subclasses of
-    ``nn.Linear`` that compute something else, such as DeepSeek-V4's projection in groups.
+    ``nn.Linear`` that compute something else, such as DeepSeek-V4's projection in groups, nor the towers
+    of a multimodal model.
     """
     from torch import nn
+
+    from .multimodal import outside_language_model
 
     head = model.get_output_embeddings()
     called: list[str] = []
@@ -52,6 +55,9 @@ def default_targets(model: Any) -> str | None:
                     called.append(full_name)
     if not left_out:
         return None
+    if is_multimodal:
+        outside = outside_language_model(model)
+        called = [name for name in called if not re.fullmatch(outside, name)]
 
     # Each adapted layer is named by its shortest ending that selects nothing that is left out.
     taken = {ending for name in left_out for ending in _endings(name)}

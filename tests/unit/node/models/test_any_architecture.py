@@ -131,6 +131,12 @@ def test_a_linear_layer_that_computes_in_groups_gets_no_adapter(llama, tmp_path)
     assert "o_a_proj" not in targets
 
 
+def test_the_default_targets_of_a_multimodal_mixture_leave_out_its_towers(tmp_path, llama):
+    targets = lora_run(tmp_path, llama, "llama4").config.lora_targets.split(",")
+    assert "q_proj" in targets
+    assert "fc1" not in targets
+
+
 @pytest.mark.parametrize(
     ("setting", "value"),
     [("init_lora_weights", "pissa"), ("init_lora_weights", "olora"), ("bias", "all"), ("of_a_later_peft", True)],
