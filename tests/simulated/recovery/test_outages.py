@@ -195,7 +195,7 @@ def test_a_round_in_which_two_of_four_abstain_ends_long_before_its_deadline(monk
 
 def test_a_candidate_that_cannot_reach_a_third_of_the_members_lets_others_lead(monkeypatch):
     # The two cannot hear p0. If they led a few rounds in a row, it would have waited long enough to insist on its turn.
-    lead_in_order(monkeypatch, "p0", last=("p1", "p2"))
+    lead_in_order(monkeypatch, last=("p1", "p2"))
     swarm, since = elastic_swarm([0.3] * 6), []
 
     async def main():

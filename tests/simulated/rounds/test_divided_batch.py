@@ -9,6 +9,7 @@ import pytest
 
 from atoll.protocol.engine.trigger import leader_election
 from atoll.protocol.membership import seats
+from atoll.protocol.rules.counting.budget import STRETCH
 from atoll.protocol.rules.counting.work import OPEN_SPEED, work_of
 from atoll.protocol.rules.shares import merged_shares_of
 from tests.support.patching import override
@@ -289,7 +290,8 @@ def test_lanes_divide_the_batch_by_speed():
     assert swarm.repeated_units() == []
     last = {name: len(swarm.units[attempt]) for attempt, name in swarm.applied[0].items()}
     assert last["a0"] >= 2 * last["b0"]
-    assert last["a0"] + last["b0"] in range(10, 15)
+    least, most = (12 * factor for factor in STRETCH)  # The batch is scaled to return to the budget.
+    assert least - 1 < last["a0"] + last["b0"] < most + 1
 
 
 def divided_lanes(lanes, rounds, pass_seconds, **rules):

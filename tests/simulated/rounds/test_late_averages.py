@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 
 from ...straggler import Straggler
+from ..support.leaders import lead_in_order
 from ..support.slow_links import LINK, shaped
 from ..swarm import Swarm, manifest
 
@@ -65,6 +66,7 @@ def test_a_straggler_gets_its_averages_after_the_commit(streams: bool, monkeypat
 
 
 def test_a_straggler_fetches_its_averages_from_members_that_have_finished_the_next_round(monkeypatch):
+    lead_in_order(monkeypatch, "p0")  # The others would wait for the straggler's call.
     names = [*NAMES, "p3"]
     swarm = Swarm(manifest(budget={"rounds": 1000}, round={"quorum": 3}), seed=1, steps=dict.fromkeys(names, 0.01))
     for name in names:

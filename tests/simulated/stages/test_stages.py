@@ -195,9 +195,11 @@ def test_a_spare_moves_to_a_thin_stage_and_members_of_lanes_stay():
         await reach(run, 1)
         spare = next(name for name in run.peers if not run.lane_of(name))
         before = dict(run.stage_of)
-        run.network.hosts[next(name for name in before if before[name] != before[spare])].crash()
+        victim = next(name for name in before if before[name] != before[spare])
+        (partner,) = set(run.lane_of(victim)) - {victim}  # It becomes a spare too, and either of them may move.
+        run.network.hosts[victim].crash()
         await reach(run, max(run.outer_steps()) + 2)
-        assert run.stage_of == before | {spare: 1 - before[spare]}
+        assert run.stage_of in [before | {mover: before[victim]} for mover in (spare, partner)]
 
     play(run, scenario)
 
@@ -277,6 +279,7 @@ def test_a_lane_whose_step_outlasts_several_rounds_of_the_others_contributes(rul
     async def scenario():
         run.add_lanes(2)
         await reach(run, 1)
+        assert await run.until(lambda: run.lane_of("b0"), 30) < math.inf
         slow.extend(run.lane_of("b0"))
         assert await run.until(lambda: stages_with_its_work() == {0, 1}, 120) < math.inf
         assert min(run.outer_steps()) >= 3, "the others have made at least two rounds without it"
