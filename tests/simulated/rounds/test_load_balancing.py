@@ -184,8 +184,9 @@ def test_an_understated_link_rate_only_extends_the_round_deadline() -> None:
     swarm = Links({"p0": SLOW, "p1": SLOW, "p2": SLOW}, rounds=4, claims=1.0)
     swarm.play()
     for body, seconds in swarm.rounds():
-        # The others carry its share.
-        assert seconds < 1.15 * (1 + 1 / 2) * SIZE / SLOW
+        # The others carry its share in halves, so each sends 1.5 updates. A single reducer would send two.
+        assert max(swarm.parts(body).values()) < 0.55
+        assert seconds < 2 * SIZE / SLOW
         assert body.roster.deadline <= 8 + 4 * equal_parts(3, 16e3) * 1.02
 
 
