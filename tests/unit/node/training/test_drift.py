@@ -28,12 +28,15 @@ def files(tmp_path_factory):
     (write_chat_model(folder / "templated base") / "generation_config.json").write_text('{"eos_token_id": 5}')
     write_conversations(folder / "chats")
     write_corpus(folder / "text")
+    (folder / "held.txt").write_text("The tide rises over the reef. " * 200)  # So small a text holds nothing out.
     return folder
 
 
-def opened(files, model, stages=1, name="model", path="chats", context=CONTEXT, **data):
+def opened(files, model, stages=1, name="model", path="chats", context=CONTEXT, val=None, **data):
     """Return an evaluator, the model's spec, and weights that differ from the initial ones."""
     data = {"source": "files", "path": str(files / path)} | data
+    if val is not None:
+        data["val_path"] = str(files / val)
     model = {"source": "hf", "name": str(files / name), "context": context} | model
     manifest = build_manifest({"model": model, "data": data, "stages": {"count": stages}}, digest=False)
     tables = Tables.of(manifest.model_dump())
@@ -68,7 +71,12 @@ def expected_drift(base_folder, export):
 @pytest.mark.long_after(2)
 @pytest.mark.parametrize(
     "options",
-    [{"model": LORA}, {"model": {}}, {"model": LORA, "stages": 2}, {"model": {}, "stages": 2, "path": "text"}],
+    [
+        {"model": LORA},
+        {"model": {}},
+        {"model": LORA, "stages": 2},
+        {"model": {}, "stages": 2, "path": "text", "val": "held.txt"},
+    ],
     ids=["lora", "all weights", "lora in stages", "stages on plain text"],
 )
 def test_the_drift_is_that_of_transformers(files, tmp_path, options):
