@@ -330,8 +330,9 @@ def test_averaging_takes_the_requested_share_of_time_and_wiped_peers_rejoin() ->
     print(churn.describe(result))
     assert result.violations == result.remarks == []
     assert set(result.faults) == {"lost-disk"}
-    assert 0.2 < result.averaging < 0.5
     assert result.joined
+    undisturbed = churn.simulate(churn.parse([*sized, "--faults=", "--latency", "0.01"]), 5)
+    assert 0.2 < undisturbed.averaging < 0.5  # A round that a fault strikes also waits for the failure timeout.
     assert result.settings["bandwidth"] < 1e4
 
 
