@@ -105,7 +105,7 @@ def test_a_scenario_moves_the_bytes_of_its_real_model_and_of_real_rosters(monkey
     real = msgspec.structs.replace(member, peer=SECOND.peer_id, nonce=bytes(16) + badge)
     assert real_size(encode(member)) == pytest.approx(len(encode(real)), abs=4)
     # The server reduces alone, so each member sends its update once: int8 has 33 bytes for 32 values.
-    update = trial.machines.scale.factor * trial.manifest.state.parameters * 33 / 32
+    update = trial.machines.scale.factor * trial.manifest.layout.fragment(seal.fragment).parameters * 33 / 32
     assert {part.reducer for part in seal.parts} == {len(seal.members)}
     (commit_id,) = (key for key, roster in trial.swarm.commit_rosters.items() if roster == hash_of(seal))
     took = trial.swarm.committed_at[commit_id] - trial.swarm.sealed_at[hash_of(seal)]
