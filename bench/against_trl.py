@@ -153,7 +153,8 @@ class Comparison:
         """Return the mean loss of the held-out completions' tokens, and each example's sum, without code of atoll."""
         from transformers import DataCollatorForSeq2Seq
 
-        tokenizer, model = self._tokenizer(), self._load(export).eval()
+        tokenizer = self._tokenizer()
+        model = self._load(export).eval()
         examples = []
         for row in self._held_out:
             tokens = [*tokenizer.encode(row["prompt"] + row["completion"]), tokenizer.eos_token_id]
