@@ -18,7 +18,7 @@ from atoll.node.sizing.device import device_memory
 from atoll.node.sizing.shape import ModelShape
 from atoll.node.training.learner import Learner
 from atoll.node.training.stage_learner import StageLearner
-from atoll.organiser.drafts.model_pins import pin_model
+from atoll.organiser.drafts import model_pins
 from atoll.protocol.rules.stages import StepShape
 from tests.support import tiny_models
 
@@ -39,7 +39,8 @@ def sized_model(folder, settings, context, cuts=None, **table):
     if not (folder / "config.json").exists():
         tiny_models.write_model(folder)
     (folder / "config.json").write_text(json.dumps(settings))
-    pinned = pin_model({"source": "hf", "name": str(folder), "context": context} | table)
+    with mock.patch.object(model_pins, "check_tensors"):  # The stored weights belong to a tiny Llama.
+        pinned = model_pins.pin_model({"source": "hf", "name": str(folder), "context": context} | table)
     return read_model_table(pinned).model_copy(update={"cuts": cuts})
 
 
