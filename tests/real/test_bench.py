@@ -15,7 +15,7 @@ from tests.support import tiny_models
 
 from ..support.slowness import scaled
 
-pytestmark = [pytest.mark.cold, pytest.mark.real]
+pytestmark = pytest.mark.real
 ROOT = Path(__file__).parents[2]
 CUT = "--set=data.overlong=truncate"
 """With the tiny model's tokenizer, real answers can exceed its 128 positions."""

@@ -16,12 +16,13 @@ from ..releases.runs import RUNS, runs_in
 from .harness import disagreements
 
 pytestmark = [
-    pytest.mark.cold,
     pytest.mark.slow,
     pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc"),
 ]
 REMOVED = ()
 """The recorded fields that are gone, each as ``.FIELD is gone``. CHANGELOG.md has an upgrade step for each."""
+ONLY_IF_ANY = ("host.warnings is gone", "host --after.warnings is gone")
+"""The recorded servers warned of their loopback name, which a trial's summary now states. No warning means no list."""
 CHECKED_APART = ("plain", "boxes", "stages", "steered", "cheated")
 
 
@@ -35,7 +36,7 @@ def perform(name, folder):
             problems += lost(recorded, runs.outputs[label], label)
         elif not label.startswith(BY_CHANCE):
             problems.append(f"{label} is gone")
-    assert [problem for problem in problems if not problem.endswith(REMOVED)] == []
+    assert [problem for problem in problems if not problem.endswith(REMOVED + ONLY_IF_ANY)] == []
     assert all(verified["ok"] for verified in runs.outputs["verify"])
     return nodes
 
