@@ -2,8 +2,8 @@
 
 The peers are those of ``atoll compare``, so the reducer and the outer step are the protocol's own. A poisoning peer
 trains like the others and sends a multiple of its pseudo-gradient. All runs of a case train on the same tokens.
-Those of ``granted`` divide one batch as a new run does, and the others have a batch for each peer and a quorum of more
-than half::
+Those of ``poisoned`` and ``granted`` divide one batch as a new run does, and the others have a batch for each peer and
+a quorum of more than half::
 
     python -m bench.merging poisoned speeds crowded --seeds 2
 
@@ -80,7 +80,7 @@ def variant(name: str, **options: Any) -> list[Run]:
 
 
 FAST_PAIR = Run("two fast", speeds=(4, 4, 1, 1, 1, 1, 1, 1))
-HONEST = Run("eight alike")
+HONEST = Run("eight alike", is_divided=True)
 
 
 def attack(run: Run, name: str, **changes: Any) -> Run:
@@ -108,7 +108,7 @@ def granted(speed: int, *, is_divided: bool = True) -> list[Run]:
 CASES = {
     "poisoned": [
         *pair(HONEST),
-        Run("two send −10 times, mean", poisoners=2),
+        replace(HONEST, name="two send −10 times, mean", poisoners=2),
         attack(HONEST, "two send −10 times"),
         attack(HONEST, "−10 times, 8 times the tokens", overstated=8),
         attack(HONEST, "two send −1 times", factor=-1.0),
@@ -177,7 +177,7 @@ class Poisoned(Simulation):
         seated, run = super()._members(fragment), self.settings
         if not run.is_narrow or (self.commits + self.seed) % (run.peers // run.poisoners):
             return seated
-        return sorted(seated)[: self.manifest.round.quorum]
+        return sorted(seated)[: len(seated) // 2 + 1]  # Fewer miss the quorum, or members object to the roster.
 
     def _encode(self, number: int, fragment: int, share: float) -> list[bytes]:
         if number < self.settings.poisoners:

@@ -158,7 +158,11 @@ def _like_one_process(manifest: Manifest, examples: Examples, survey: Survey) ->
 
 
 def _other_predictions(manifest: Manifest, peers: int, examples: Examples, tally: Tally) -> int:
-    """Return the mean trained tokens in a step of the other nodes."""
+    """Return the mean trained tokens in a step of the other nodes.
+
+    A node adds them to the divisor of its loss. Otherwise short examples would weigh more than in one process, and
+    small batches would be clipped more. That cost eight nodes 2 % of loss on distilgpt2.
+    """
     per_sequence = examples.context * examples.fill * tally.trained / tally.tokens
     others = min(peers, scaling.MAX_RATE_PEERS) - 1  # More would only bring the gradient nearer to AdamW's ε.
     return round(others * int(manifest.inner["batch"]) * per_sequence)

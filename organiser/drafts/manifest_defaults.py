@@ -227,7 +227,8 @@ def _round_sizes(draft: Draft) -> dict[str, int | str]:
         sizes["max_group"] = seats(rules.nodes, draft.inner.batch)
     overlap = rules.inner_steps // rules.fragments if draft.trains_through else rules.overlap
     sizes["overlap"] = overlap
-    # Stale contributions are scaled down (bench/figures.md), which requires a single round in flight.
+    # If half of the contributions are late, scaling them down costs 4 % of loss, and keeping them 11 % (docs/learning).
+    # It requires a single round in flight.
     if rounds_in_flight(overlap, rules.fragments, rules.inner_steps) == 1:
         sizes["stale"] = "shorten"
 

@@ -51,7 +51,8 @@ SEQUENCES_PER_STAGE = 4
 """The smallest batch of a lane, per stage. With it, a stage computes for at most about 80 % of a step."""
 MAX_BATCH = 1 << 16
 LORA_OUTER_RATE = 1.0
-"""Adapters move so slowly that the peers' steps point the same way, and a longer outer step makes up for averaging."""
+"""Adapters move so slowly that the peers' steps point the same way, and a longer outer step makes up for averaging.
+Two peers came within 1.5 % of a plain trainer's loss with it (``python -m bench.finetune outer``)."""
 MAX_QUORUM = 9
 """The highest default quorum with a divided batch, so that a night with few nodes does not stop a large run."""
 CROWD, SPARE_SEATS = 1.5, 4
@@ -132,7 +133,8 @@ USUAL_LORA_RATE = 2e-4
 BEST_LORA_RATES = {1e8: 3e-3, 1.5e9: 1e-3, 8e9: 3e-4}
 """The best rate of one process by the model's size.
 
-The first is that of distilgpt2 (bench/figures.md), and the others are from tinker-cookbook's hyperparam_utils.py.
+distilgpt2 did best with 4e-3 in one epoch and with 2e-3 in three. The others are from tinker-cookbook's
+hyperparam_utils.py. Dropout, NEFTune and LoRA+ gave no clear gain, and adapting only the last layers did worse.
 """
 GENTLE_LORA_RATE = 1e-3
 """The highest of those for a run that rehearses, because a model forgets more at a higher rate."""
@@ -146,7 +148,7 @@ SHORT_TUNING_STEPS = 2000
 LORA_MOMENTUM_PEERS, LORA_MOMENTUM_ROUNDS = 3, 8
 """The fewest peers and rounds with which a short LoRA run has an outer momentum, which remembers 2.5 rounds."""
 SHORT_BETA1 = 0.5
-"""AdamW's β₁ beside that outer momentum. The usual one remembers a further round, which cost 3 % (bench/figures.md)."""
+"""AdamW's β₁ beside that outer momentum. The usual 0.9 remembers a further round, which cost 3 % of loss with LoRA."""
 NARROW_STEPS = 2 * TUNING_STEPS
 """A run that rehearses and has fewer steps teaches little data, often facts that it repeats for up to ten epochs."""
 
@@ -323,6 +325,7 @@ def gains_from_momentum(peers: int, rounds: float) -> bool:
     """Return whether a short LoRA run whose nodes wait for the rounds gets an outer momentum.
 
     A higher rate alone lets the peers drift apart within a round. The momentum lengthens only their common step.
+    On distilgpt2, the plain mean of four peers stayed 2 % above one process at any rate, and the momentum closed that.
     """
     return peers >= LORA_MOMENTUM_PEERS and rounds >= LORA_MOMENTUM_ROUNDS
 

@@ -55,7 +55,8 @@ from .state_folders import is_state_folder, open_unlocked, read_phases
 from .validation_curve import NO_LOSSES, KeptSteps, ValidationCurve, check_validated
 
 STATES = 4
-"""The states in a mean. More gained almost nothing in ``bench/quality/weight_average.py``."""
+"""The states in a mean. They recover about 80 % of a decay's gain, and more add little
+(``python -m bench.quality.weight_average``)."""
 WINDOW = 5
 """A mean covers the last of so many equal parts of the run so far."""
 HIGH_RATE = 0.5

@@ -16,7 +16,7 @@ from .machines import Machine
 LINK_OVERHEAD = 1.15
 """The time of a transfer relative to its bytes divided by the link's rate.
 
-Measured: bench/figures.md, Rounds and links.
+``python -m bench.link`` measured 1.13 to 1.26 for four peers.
 """
 ROUND_TRIPS = 5
 """The round trips of matchmaking, opening streams and voting."""

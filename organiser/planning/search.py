@@ -32,7 +32,7 @@ MIN_ROUNDS = 20
 SPARSE_ROUNDS = 130
 """The fewest rounds with which ``sparse`` is chosen.
 
-Its error feedback needs many rounds (bench/figures.md).
+Its error feedback needs many rounds. At density 64, it cost 14 % of loss in 33 rounds and 6 % in 130 (docs/learning).
 """
 FRAGMENTS = 4
 """With this many fragments, the link can be busy all the time while the overlap is only a quarter of a round."""
@@ -209,7 +209,11 @@ def _suited_batch(job: Job, replicas: int) -> int:
 
 
 def _candidates(job: Job, fixed: Mapping[str, Any], stages: int, formats: Sequence[Format]) -> Iterator[Settings]:
-    """Yield settings in the order of their cost in learning, as measured in bench/figures.md."""
+    """Yield settings in the order of their cost in learning, as the studies in docs/learning have measured it.
+
+    ``int4`` and fragments cost under 1 % of loss, an overlap of a quarter round 1 %, and rounds of 100 steps instead
+    of 30 cost 3 %. ``sparse`` costs 1 to 14 %, and ``lowrank``, which is never chosen, 8 to 23 %.
+    """
     replicas = sum(as_nodes(machine, stages).count for machine in job.machines) // stages
     batch = fixed.get("batch") or _suited_batch(job, replicas)
     if "batch" not in fixed:

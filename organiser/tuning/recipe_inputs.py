@@ -1,4 +1,7 @@
-"""The measured crowd and delay, which a change writes into the manifest so that the recipe follows them."""
+"""The measured crowd and delay, which a change writes into the manifest so that the recipe follows them.
+
+Four late nodes that kept the momentum for twelve lost 11 % (``python -m bench.learning_sweep --new-run few``).
+"""
 
 from atoll.organiser.drafts import scaling
 from atoll.organiser.drafts.recipe_record import fixed_keys

@@ -25,7 +25,8 @@ from .prober import Match
 FEWEST_PROBES = 12
 """Fewer rows and controls do not show how alike they are."""
 TELLING = 2.5
-"""The z at which the specific test finds work. Chance gives it once in 160 looks. A lower prediction says nothing."""
+"""The z at which the specific test finds work. Chance gives it once in 160 looks. A lower prediction says nothing.
+Honest work reached 4.2 to 6.4 in a model with 2.5M hidden weights (``python -m bench.probes strength``)."""
 WITNESSING = 2.0
 """The predicted z from which a look shows how well the specific test works in its round."""
 ALIGNED, UNRELATED = 4.0, 2.5
