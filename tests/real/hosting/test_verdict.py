@@ -1,6 +1,7 @@
 """The guide's fine-tuning with a tiny chat model: its page shows wrong answers, the verdict, and then right answers."""
 
 import json
+import re
 import shlex
 import signal
 import sys
@@ -90,6 +91,7 @@ def test_the_page_shows_wrong_answers_the_verdict_and_right_answers_after_the_ex
         assert "drift_from_base" in card
         laptop = here.environment() | {"ATOLL_CACHE": str(tmp_path / "laptop")}  # It has no index of the data.
         monkeypatch.setattr(here, "environment", lambda: laptop)
-        assert "an epoch has 1,472 tokens" in succeed([*extension[:5], "--epochs", "2", "--dry-run"])
+        epoch = re.search(r"of (\S+ tokens) each", host.err.read_text())[1]
+        assert f"an epoch has {epoch}" in succeed([*extension[:5], "--epochs", "2", "--dry-run"])
         host.signal(signal.SIGTERM)
         assert host.ended(LEAVE) == 0
