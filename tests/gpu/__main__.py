@@ -139,7 +139,11 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument(
         "--simulated", nargs="?", const="bfloat16", choices=cuda.CAPABILITIES, help="use the simulated card"
     )
-    simulated, deadline = parser.parse_args(arguments).simulated, time.monotonic() + SECONDS
+    names = [check.name for check in CHECKS]
+    parser.add_argument("--only", nargs="+", choices=names, default=names, metavar="CHECK", help="run only these rows")
+    options = parser.parse_args(arguments)
+    simulated, deadline = options.simulated, time.monotonic() + SECONDS
+    checks = [check for check in CHECKS if check.name in options.only]
     try:
         survey = _survey(simulated)
     except ResourceError as error:
@@ -147,15 +151,15 @@ def main(arguments: list[str] | None = None) -> int:
         return error.exit_code
     cards, rows = survey.usable("cuda"), []
     indices = [int(card.device.partition(":")[2]) for card in cards]
-    for number, check in enumerate(CHECKS, 1):
-        print(f"{number} of {len(CHECKS)}: {check.name}", file=sys.stderr, flush=True)
+    for number, check in enumerate(checks, 1):
+        print(f"{number} of {len(checks)}: {check.name}", file=sys.stderr, flush=True)
         if check.cards > len(cards) and not simulated:
             rows.append(Row(check.name, "skipped", "this machine has one GPU"))
         else:
             seconds = min(check.seconds, deadline - time.monotonic())
             rows.append(run(check, _environment(check, simulated, indices), seconds))
-    names = ", ".join(f"{card.name} ({card.free / 1e9:.1f} of {card.total / 1e9:.1f} GB free)" for card in cards)
-    print(f"\n{describe_system()}\n{names}, {survey.build}, driver {survey.driver or 'unknown'}\n")
+    described = ", ".join(f"{card.name} ({card.free / 1e9:.1f} of {card.total / 1e9:.1f} GB free)" for card in cards)
+    print(f"\n{describe_system()}\n{described}, {survey.build}, driver {survey.driver or 'unknown'}\n")
     print("| Check | Result | Seconds | Details |\n| --- | --- | --- | --- |", *rows, sep="\n")
     return int(any(row.result == "FAILED" for row in rows))
 

@@ -126,7 +126,7 @@ def test_it_trains_the_readmes_model_and_mentions_an_existing_form():
 
 
 @pytest.mark.long
-@pytest.mark.timeout(5400)
+@pytest.mark.timeout(1800)
 @pytest.mark.skipif(bool(cuda.why_unavailable()), reason=cuda.why_unavailable())
 @pytest.mark.skipif(not (cuda.ROOT / ".git").exists(), reason="needs a git checkout")
 def test_it_runs_from_a_zip_archive_to_its_report_on_the_simulated_card(execute, tmp_path):
@@ -138,5 +138,5 @@ def test_it_runs_from_a_zip_archive_to_its_report_on_the_simulated_card(execute,
     subprocess.run(archive, cwd=cuda.ROOT, check=True)
     report, _ = execute(SIMULATED=True, MODEL=str(tmp_path / "model"), EPOCHS=1)
     assert "FAILED" not in report
-    assert "| Two nodes | ok |" in report
+    assert "| Encoders | ok |" in report
     assert len(re.findall(r"^\*\*Chat.*\(ok", report, re.MULTILINE)) == 3
