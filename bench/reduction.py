@@ -240,10 +240,11 @@ def hivemind_peer(connection: Connection, index: int, peers: int, params: int, c
 
     warnings.filterwarnings("ignore", "torch.quantize_per_tensor")  # by which hivemind quantizes
     os.environ["HIVEMIND_LOGLEVEL"] = "ERROR"
-    import hivemind
-    import hivemind.compression as compression_of
     import torch
-    from hivemind.p2p import P2P
+
+    from .support.whole_hivemind import hivemind
+
+    compression_of = hivemind.compression
 
     codec = {
         "none": compression_of.NoCompression,
@@ -262,7 +263,7 @@ def hivemind_peer(connection: Connection, index: int, peers: int, params: int, c
             finally:
                 span[1] = time.monotonic()
 
-    P2P._UNIX_SOCKET_PREFIX = f"/unix{folder}/"
+    hivemind.p2p.P2P._UNIX_SOCKET_PREFIX = f"/unix{folder}/"
     seed = connection.recv()
     dht = hivemind.DHT(initial_peers=seed or [], start=True, host_maddrs=[f"/ip4/{LOOPBACK}/tcp/0"])
     connection.send((True, [str(address) for address in dht.get_visible_maddrs()]))

@@ -49,7 +49,7 @@ def with_atoll(address: str, model: nn.Module, optimizer: Any, step: Step, round
 
 
 def with_hivemind(address: str, model: nn.Module, optimizer: Any, step: Step, rounds: int, state: str) -> None:
-    import hivemind
+    from ..support.whole_hivemind import hivemind
 
     multiprocessing.set_start_method("fork", force=True)  # hivemind's averager is a process that cannot be pickled.
     dht = hivemind.DHT([address], host_maddrs=[LOOPBACK], start=True)  # added
@@ -110,7 +110,7 @@ def entry_point(system: str, rounds: int, folder: Path) -> Iterator[str]:
         with bootstrap_peer(folder / "run.toml") as address:
             yield address
         return
-    import hivemind
+    from ..support.whole_hivemind import hivemind
 
     dht = hivemind.DHT(host_maddrs=[LOOPBACK], start=True)
     try:

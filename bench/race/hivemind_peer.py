@@ -7,9 +7,7 @@ import multiprocessing
 import signal
 from typing import Any
 
-import hivemind
-from hivemind.compression import Float16Compression
-
+from ..support.whole_hivemind import hivemind
 from ..volunteers.shaped_run import BATCH
 from .course import NODES
 from .orders import SERVER, Orders
@@ -46,8 +44,8 @@ def make_optimizer(orders: Orders, trainee: Trainee) -> Any:
         target_batch_size=NODES * BATCH * orders.settings.inner_steps,
         matchmaking_time=MATCHMAKING_SECONDS,
         averaging_timeout=averaging_timeout(orders, parameters),
-        state_averaging_compression=Float16Compression(),
-        load_state_compression=Float16Compression(),
+        state_averaging_compression=hivemind.compression.Float16Compression(),
+        load_state_compression=hivemind.compression.Float16Compression(),
         averager_opts={
             # A full group starts at once.
             "target_group_size": NODES,
