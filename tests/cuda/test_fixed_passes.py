@@ -32,7 +32,7 @@ from .fixed_passes import (
 )
 
 
-@pytest.mark.slow_after(2)
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("family", "precision", "samples", "changes"),
     [
@@ -60,6 +60,7 @@ def test_replayed_passes_have_the_gradient_of_the_cpu(family, precision, samples
     assert work.replays >= 2 * 5
 
 
+@pytest.mark.slow
 def test_rehearsed_rows_share_the_replayed_passes(tmp_path):
     learner = learner_of(model_of("llama", tmp_path))
     learner.model.logits_at_once = 4000
@@ -71,6 +72,7 @@ def test_rehearsed_rows_share_the_replayed_passes(tmp_path):
     assert (work.replays, work.waits) == (2, 2), "one wait for the loss, and one of this test"
 
 
+@pytest.mark.slow
 def test_a_step_prepares_the_next_one_only_for_the_units_that_come(tmp_path):
     model = model_of("built-in", tmp_path)
     early, late = learner_of(model), learner_of(model)
@@ -151,6 +153,7 @@ def test_a_model_that_waits_for_the_card_is_not_captured(tmp_path):
     assert_is_like_the_cpu(learner, batches_of(CHATS)[:1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("checkpointing", [False, True])
 def test_dropout_varies_between_replays_and_is_never_repeated_wrongly(checkpointing, tmp_path):
     from atoll.node.models.transformer import SwiGLU

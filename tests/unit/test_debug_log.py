@@ -4,6 +4,8 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from atoll.protocol.base.processes import DEBUG_OUTPUT, debug_output
 from atoll.protocol.wire.address import RunAddress
 from atoll.protocol.wire.identity import Ed25519Signer
@@ -35,6 +37,7 @@ def run(program, *arguments, **variables):
     return subprocess.run(words, env=os.environ | variables, capture_output=True, text=True, check=True)
 
 
+@pytest.mark.slow
 def test_children_log_to_the_terminal_and_not_into_the_output_that_explains_their_end(tmp_path):
     (tmp_path / "talker.py").write_text(CHILD)
     path = os.pathsep.join([str(tmp_path), *sys.path])

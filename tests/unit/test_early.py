@@ -29,7 +29,7 @@ FIRST, LAST = "typer", "atoll.node.runtime.life"
 """The first import that takes long, and the last before the command listens to signals itself."""
 
 
-@pytest.mark.slow_after(2)
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("command", "at", "number", "code"),
     [*(("node", at, number, code) for at in (FIRST, LAST) for number, code in SERVICE.items()),

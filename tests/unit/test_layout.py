@@ -27,6 +27,7 @@ def files():
     return [Path(name) for name in names if (TREE / name).is_file()]
 
 
+@pytest.mark.slow
 def test_no_module_imports_from_a_test_file(files):
     found = [
         f"{file}: {match[0].strip()}"

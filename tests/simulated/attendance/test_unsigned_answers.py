@@ -67,6 +67,7 @@ async def add_a_week(terminal):
     return await propose_more_time(await terminal.open(), NOTHING, 7 * DAY)
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize(("permitted_days", "days"), [(2, 3), (2, 18000), (-1, 18000)])
 def test_a_date_beyond_the_signed_ones_is_refused(permitted_days, days):
     async def scenario(terminal):
@@ -140,6 +141,7 @@ def test_another_server_does_not_speak_for_the_one_that_tunes(monkeypatch):
     play(RUN, scenario)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("liar", "max_tokens", "rounds"), [("server", 0, 640), ("nodes", 0, 640), ("server", 1920000, 1000)]
 )

@@ -225,6 +225,7 @@ def test_overstated_tokens_win_no_seats():
     assert max(seats["sim-p0"], seats["sim-p1"]) <= 7
 
 
+@pytest.mark.slow
 @pytest.mark.long_after(1)
 @pytest.mark.parametrize("overlap", [0, 15])
 def test_a_run_with_fragments_finishes_with_a_bare_quorum(overlap):

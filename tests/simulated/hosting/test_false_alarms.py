@@ -160,6 +160,7 @@ def verdicts_of(run):
     return list(dict.fromkeys(view["verdict"]["text"] for view in run.views if view["verdict"]))
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("is_changed_in_pause", [False, True])
 def test_the_last_step_of_a_stopped_run_is_evaluated_and_it_can_be_resumed(is_changed_in_pause, monkeypatch, tmp_path):
     run = WatchedRun()
@@ -200,6 +201,7 @@ def test_a_run_that_holds_out_nothing_waits_for_no_evaluation():
     assert not any(view["evaluating"] for view in run.views)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("does_finish", [True, False])
 def test_a_finished_run_is_judged_only_when_its_observer_is_done_or_gone(does_finish):
     run = WatchedRun(rounds=6)

@@ -188,6 +188,7 @@ def test_a_damaged_base_is_replaced():
     play(run, main)
 
 
+@pytest.mark.slow
 def test_a_peer_that_is_added_to_the_access_list_takes_part_and_a_removed_one_does_not():
     ids = {name: Ed25519Signer.from_seed(name.encode() * 32).peer_id for name in (*NAMES, "d")}
     run = steered(hosts={name: ids[name] for name in NAMES}, access={"admit": "list", "peers": list(ids.values())[:3]})
@@ -239,6 +240,7 @@ async def find_base(run):
     return await run.network.host("terminal").run(find)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(("protocol", "is_steerable"), [(1, False), (12, True)])
 def test_the_peers_of_an_outdated_run_wait_for_the_upgrade_and_continue_from_their_state(protocol, is_steerable):
     run = outdated(protocol, is_steerable=is_steerable)

@@ -125,6 +125,7 @@ def test_removed_peers_confirm_no_state_unless_their_removal_is_withdrawn(run):
     run.act(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [ShortRecord, UnconfirmedRecord])
 def test_a_pardon_restores_the_credit_that_was_lowered_to_a_share(run, kind):
     async def scenario(terminal):

@@ -80,7 +80,7 @@ def test_a_promised_store_goes_without_a_further_running_phase(then, monkeypatch
     play(run, main)
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["pause", "stop"])
 def test_a_restart_removes_what_a_release_has_left_in_a_run_that_rests(kind):
     run = steered("a", "b", "archive")

@@ -2,6 +2,7 @@
 
 import asyncio
 
+import pytest
 from msgspec.structs import replace
 
 from atoll.protocol.averaging.all_reduce import Hello
@@ -60,6 +61,7 @@ def test_members_average_with_a_node_whose_pass_only_the_roster_has_shown_them()
     assert run.violations == []
 
 
+@pytest.mark.slow
 def test_a_stranger_cannot_vouch_for_itself_with_a_roster():
     run = listed_run("ab")
 

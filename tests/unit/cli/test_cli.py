@@ -94,6 +94,7 @@ def test_a_lock_of_a_library_is_not_reported_as_leaked() -> None:
     assert done.stderr == ""
 
 
+@pytest.mark.slow
 def test_help_imports_nothing_heavy() -> None:
     code = (
         "import sys; from atoll.__main__ import run; code = run(['--help']);"

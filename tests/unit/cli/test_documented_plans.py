@@ -52,6 +52,7 @@ def monthly_traffic(found):
     return size(found["volunteer_traffic"]["per_month"]), size(found["server_traffic"]["outbound"] / months)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "gibibytes"), [("--gpu rtx3060", 10.5), ("--gpu t4", 14.5), ("--gpu rtx3060 --gpu-memory 12GiB", 11.5)]
 )
@@ -60,6 +61,7 @@ def test_a_plan_leaves_a_geforce_cards_desktop_its_memory(plan, options, gibibyt
     assert machine["device_capacity"] == gibibytes * 2**30
 
 
+@pytest.mark.slow
 def test_the_large_runs(plan):
     without_names = re.sub(r"(?m)^\|[^|]*", "", section("docs/reference/results.md", "Large runs"))
     for options, shown in rows_with_options(without_names):

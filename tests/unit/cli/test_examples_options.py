@@ -57,7 +57,7 @@ def test_a_plan_takes_the_option_that_its_error_advises(capsys):
     assert written()["data"]["text_field"] == "frage"
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("data", [DATA, ["--data", "text"]])
 def test_more_than_four_epochs_are_a_warning(capsys, data):
     plan = ["plan", "--preset", "demo", "--up", "1Gbit", *data]

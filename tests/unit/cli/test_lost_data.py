@@ -82,6 +82,7 @@ def test_a_table_that_displaces_source_code_is_warned_of(code, tmp_path, capsys,
     assert "left out" not in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_scripts_are_pinned_on_request_and_a_small_one_is_skipped_quietly(code, tmp_path, capsys):
     def shown(*words):
         assert run(["data", "show", *words, "--json"]) == 0

@@ -102,6 +102,7 @@ def test_defaults_are_derived(corpus: Path) -> None:
     assert complete(manifest.model_dump()) == manifest.model_dump()
 
 
+@pytest.mark.slow
 def test_a_new_run_shortens_what_is_late_where_it_can(corpus: Path) -> None:
     def stale(**rules: Any) -> str:
         return new_manifest(data=corpus, model=SMALL, round=rules).round.stale

@@ -28,7 +28,7 @@ def new(text, options):
     return run(["manifest", "new", "-o", str(path), "--data", str(text), *options.split()]), path
 
 
-@pytest.mark.slow_after(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "wanted"),
     [

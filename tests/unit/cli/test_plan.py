@@ -215,6 +215,7 @@ def test_nodes_behind_nat_share_the_cap_of_the_relay(plan, tmp_path):
     assert run(["plan", *line.split(), "--machines", "m.toml"]) == 2
 
 
+@pytest.mark.slow
 def test_listed_machines_are_behind_nat_unless_they_or_the_options_say_otherwise(plan, tmp_path):
     (tmp_path / "m.toml").write_text("[[machine]]\ncount = 3\n[[machine]]\nnat = false\n")
     line = f"--preset 10m --machines m.toml {ROBUST}"

@@ -152,7 +152,7 @@ def test_a_setting_writes_the_same_draft_as_its_flag(flags, settings):
     assert Path("run.toml").read_text() == wanted
 
 
-@pytest.mark.slow_after(3)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "line",
     [
@@ -245,7 +245,7 @@ def test_a_plan_predicts_with_its_settings_and_writes_them(capsys):
     assert (manifest.round.quorum, manifest.round.by, manifest.codec.name) == (3, "steps", "float32")
 
 
-@pytest.mark.slow_after(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "line",
     [

@@ -31,6 +31,7 @@ def test_defaults(tmp_path, words, density, rate):
     assert read_draft(path) == manifest
 
 
+@pytest.mark.slow
 def test_the_density_goes_with_the_codec(tmp_path):
     path = new(tmp_path)
     assert changed(read_draft(path), {"codec": {"name": "float32"}}).codec.format == "float32"

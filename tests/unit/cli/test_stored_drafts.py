@@ -57,7 +57,7 @@ def assert_is_current(text):
     assert run(["manifest", "check", "draft.toml"]) == 0
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["draft.toml", "draft_manifest.toml"])
 def test_a_stored_draft_is_shown_checked_and_signed_as_todays(name, capsys):
     chosen = re.sub(r'^admit = "open".*', 'admit = "open"', Path(name).read_text(), flags=re.MULTILINE)

@@ -112,6 +112,7 @@ def test_an_exported_model_generates_text() -> None:
     assert result["text"]
 
 
+@pytest.mark.slow
 def test_every_event_is_read_and_status_summarises_them() -> None:
     assert list(read_events(Path("state/events.jsonl"))) == EVENTS
     status = atoll("status", "--state", "state")

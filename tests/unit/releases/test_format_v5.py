@@ -102,6 +102,7 @@ def test_credits_keep_their_tokens_and_names(folder):
     assert found == EXPECTED["credits"][folder]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", HOSTED)
 def test_a_folder_verifies_with_the_same_result(atoll, folder):
     assert is_part(EXPECTED["verify"][folder], atoll("verify", folder))

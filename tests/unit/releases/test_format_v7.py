@@ -109,6 +109,7 @@ def test_the_permission_to_tune_holds_for_its_server_until_it_expires(manifest):
     assert newest.tuning_refusal(VERIFIER.peer_id, expires - 1)
 
 
+@pytest.mark.slow
 def test_a_host_keeps_its_date_options_and_receivers():
     folder = HostFolder(Path("host").resolve())
     settings = folder.load()
@@ -150,6 +151,7 @@ def test_credits_keep_their_tokens_and_names(folder):
     assert found == EXPECTED["credits"][folder]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", ["host", "node"])
 def test_a_folder_verifies_with_the_same_result(atoll, folder):
     assert is_part(EXPECTED["verify"][folder], atoll("verify", folder))

@@ -37,6 +37,7 @@ def test_every_exported_name_is_still_exported():
     assert set(RECORDED["exports"]["atoll"]) <= set(atoll.__all__)
 
 
+@pytest.mark.slow
 def test_the_supported_classes_keep_their_attributes(parsed):
     assigned = record_api.attributes(parsed)
     for name, attributes in RECORDED["attributes"].items():
@@ -51,6 +52,7 @@ def test_every_event_is_still_written_with_its_fields(events, words):
         assert set(fields) - {"**"} - (words if "**" in events[name] else set(events[name])) == set(), name
 
 
+@pytest.mark.slow
 def test_the_compose_files_keep_their_services_ports_and_volumes():
     current = record_api.compose(TREE)
     for file, entries in RECORDED["compose"].items():

@@ -99,6 +99,7 @@ def test_the_files_that_a_host_serves_give_the_same_samples(enter, run):
     assert enter(run)["samples"] == describe_served_samples()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", WITH_MEMBER)
 def test_the_prepared_files_that_a_member_has_packed_are_read(enter, run):
     assert enter(run)["samples"] == describe_samples("member/data")

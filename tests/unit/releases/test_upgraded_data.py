@@ -113,6 +113,7 @@ def test_pins_that_stay_need_no_file(version, is_same):
     assert upgraded.has_same_samples == is_same
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", ["v4", "v5", "v6", "v7", "v8", "v9"])
 def test_an_earlier_index_keeps_its_files_and_sources_and_gains_no_others(version):
     shutil.copytree(FIXTURES / version, "copy")
@@ -129,6 +130,7 @@ def test_an_earlier_index_keeps_its_files_and_sources_and_gains_no_others(versio
         assert upgraded.table.get(key) == manifest.data.get(key)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     "data",
     [
@@ -169,6 +171,7 @@ def test_blank_answers_give_other_samples(whole_files, monkeypatch):
     assert upgraded.table["fill"] != manifest.data["fill"]
 
 
+@pytest.mark.slow
 def test_a_manifest_does_not_begin_to_quote_its_data():
     turns = ((("system", "a secret"), ("user", str(n)), ("assistant", "yes")) for n in range(200))
     write_rows("chats.jsonl", ({"messages": [{"role": role, "content": text} for role, text in t]} for t in turns))
@@ -254,6 +257,7 @@ def pin_without_digests(monkeypatch):
     return context
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("change", [None, "left out", "other mask"])
 def test_one_changed_example_in_a_late_shard_shows_although_the_counts_are_equal(change, monkeypatch):
     monkeypatch.setattr(indexes, "SHARD_BYTES", 2000)

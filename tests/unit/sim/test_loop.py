@@ -446,6 +446,7 @@ print(log.hexdigest())
 """
 
 
+@pytest.mark.slow
 def test_sets_of_tasks_have_one_order_under_any_hash_seed() -> None:
     digests = {
         subprocess.run(

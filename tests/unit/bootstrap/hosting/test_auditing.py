@@ -163,11 +163,11 @@ def test_a_run_that_cannot_be_audited_says_so_and_refuses_an_auditor(words, obst
         assert sentence in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "removes"),
     [("", True), ("--set audit.remove=false", False)],
 )
-@pytest.mark.slow_after(1)
 def test_a_draft_has_the_permission_to_remove_if_it_can(words, removes, tmp_path):
     data = f"--data {text_folder(tmp_path / 'text')} --tokenizer bytes"
     assert run(f"manifest new {data} {words} -o {tmp_path}/run.toml".split()) == 0

@@ -75,6 +75,7 @@ def test_one_command_makes_a_run_with_every_role_and_resumes_it(host, tmp_path):
         assert list(map(str, parsed("bootstrap", host(*more).server.bootstrap)["data"])) == [str(tmp_path / "moved")]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("observer", ["--observer", "--no-observer"])
 def test_a_second_start_sets_nothing_aside(host, tmp_path, observer):
     Path("terms.txt").write_text("Use it as you like.\n")
@@ -196,6 +197,7 @@ def test_a_manifest_from_elsewhere_needs_no_key(host, signed, tmp_path, monkeypa
     assert "| ssh " in host("--public-name", "run.example.org", "--skip-check").out  # Strangers can join this run.
 
 
+@pytest.mark.slow
 def test_a_known_name_that_fails_at_a_restart_is_only_a_warning(host, signed, monkeypatch):
     assert host(*signed).code == 0
     monkeypatch.setattr(reachability, "PATIENCE", 0.0)
@@ -256,6 +258,7 @@ def test_host_and_doctor_take_the_options_of_the_commands_that_they_stand_for():
     assert len(flags("host")) == sum(len(one.opts) for one in COMMANDS["host"].params), "two options share a flag"
 
 
+@pytest.mark.slow
 def test_a_server_that_has_lost_its_identity_says_so(host, signed, tmp_path):
     assert "new identity" not in host(*signed).err
     (tmp_path / "server/port").touch()  # as a bootstrap peer leaves it

@@ -48,6 +48,7 @@ def earlier_of(folder):
     return read_succession(Path(folder), manifest.run_id, manifest.owner).earlier
 
 
+@pytest.mark.slow
 def test_the_next_runs_get_the_url_the_key_and_a_signed_order(host, runs):
     started = host("--after", "server", "--manifest", "b", state="two", is_first=False)
     assert started.code == 0, started.err
@@ -71,6 +72,7 @@ def forget_logs():
         log.unlink()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrong_run", ["kept", "deleted", "from 0.10.0", "from another home"])
 def test_a_corrected_run_also_replaces_the_wrong_one(host, runs, wrong_run):
     folder = "far/away" if wrong_run == "from another home" else "two"
@@ -93,6 +95,7 @@ def test_the_refusal_of_a_changed_next_run_says_how_nodes_follow(host, runs):
     assert "--after" not in host("--manifest", "c", state="server", is_first=False).errors[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("third_after", "fourth_after"), [("far/b/b", "server"), ("server", "far/b/b")])
 def test_any_earlier_folder_leads_on_from_all_runs(host, runs, third_after, fourth_after):
     start(host, "b", "server", "far/b/b")
@@ -132,6 +135,7 @@ def test_unrelated_and_forged_successions_beside_the_folder_do_not_count(host, r
     assert earlier_of("two") == (runs["a"],)
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize(
     ("words", "instead"),
     [(["listed"], "access list"), (["closed"], "new invitation"), (["b", "--http", "127.0.0.2:0"], "only the URL")],
@@ -141,6 +145,7 @@ def test_it_does_not_say_that_nodes_go_on_if_they_cannot(host, runs, words, inst
     assert (instead in done.out + done.err, "goes on" in done.out + done.err) == (True, False), done.err
 
 
+@pytest.mark.slow
 def test_it_mends_a_run_that_was_started_without_it_and_then_needs_no_key(host, runs):
     assert host("--manifest", "b", state="two").code == 0
     assert host("--after", "server", state="two", is_first=False).code == 0

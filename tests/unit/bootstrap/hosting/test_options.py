@@ -63,7 +63,7 @@ def test_a_false_or_empty_option_replaces_a_remembered_one():
     assert given.over(remembered) == ServerOptions(observer=False, contact="", every=0, device="cpu")
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("optimizer", "key"), [("muon", "lr"), ("adamw", "adamw_lr")])
 def test_lr_sets_the_rate_of_a_new_run(host, optimizer, key):
     words = ["--preset=demo", "--gpu=cpu", "--tokens=1M", "--data=private", f"--optimizer={optimizer}"]

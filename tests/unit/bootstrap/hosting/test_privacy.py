@@ -112,7 +112,7 @@ def host_elsewhere(host):
     return host("--manifest", "copy/run.toml").out
 
 
-@pytest.mark.slow_after(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [create, lambda: draft("manifest new"), lambda: draft("plan -o run.toml"), by_hand, edited],
@@ -129,6 +129,7 @@ def test_a_manifest_brings_its_link_to_a_server_without_the_key(host, make):
     assert not Path("copy/run.files/server").stat().st_mode & 0o077
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [lambda: create(admit="ticket"), lambda: draft("manifest new", "--admit", "ticket")],
@@ -164,6 +165,7 @@ def test_a_draft_that_was_open_by_default_is_signed_only_after_a_choice(host, ca
     draft("manifest new", "--admit", "open")
 
 
+@pytest.mark.slow
 def test_a_manifest_that_quotes_the_data_is_for_its_owner_alone(host):
     turns = [("system", "The spare key lies under pot 3."), ("user", "Hi"), ("assistant", "Ahoy")]
     row = json.dumps({"messages": [{"role": role, "content": text} for role, text in turns]})
@@ -189,6 +191,7 @@ def test_an_open_run_resumes_open_and_is_followed_by_a_private_one(host):
     assert Manifest.load("next/run.toml").access.admit == "ticket"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["127.0.0.1", "localhost"])
 def test_a_trial_listens_on_loopback_until_it_gets_a_public_name(host, name):
     http = free_port()

@@ -3,6 +3,8 @@
 import asyncio
 import json
 
+import pytest
+
 from atoll.bootstrap.hosting.tuning import adviser
 from atoll.bootstrap.hosting.tuning.tuner import INTERVAL, Tuner
 from atoll.bootstrap.monitor.server_traffic import ServerLimits, read_limits, write_limits
@@ -12,6 +14,7 @@ from tests.simulated.swarm import manifest
 DEMO = ["--preset", "demo", "--gpu", "cpu", "--skip-check", "--data", "private"]
 
 
+@pytest.mark.slow
 def test_a_new_run_gets_the_default_budget_and_a_restart_can_change_both(host):
     first = host(*DEMO).server
     assert (first.traffic_words, first.limits) == (["--volunteer-traffic=600GB"], ServerLimits(0, 1.0))

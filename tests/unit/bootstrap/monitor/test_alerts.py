@@ -205,6 +205,7 @@ def test_a_condition_that_returns_every_other_day_is_told_each_time(run):
         run.go(2 * DAY, advances=False, peers=[], tick=DAY)
 
 
+@pytest.mark.slow
 def test_a_stream_of_new_suspects_gives_a_few_messages_without_their_markup(run):
     titles, rng = [], random.Random(0)
     for _ in range(100):

@@ -88,6 +88,7 @@ def test_errors_are_json(url, path, status):
         assert (response.status, list(json.load(response))) == (status, ["error"])
 
 
+@pytest.mark.slow
 def test_the_rules_the_dashboard_and_the_docs_name_the_real_metrics_and_fields(url):
     served = set(re.findall(r"^atoll_\w+", fetch(url + "metrics"), re.MULTILINE))
     for name in ("alerts.yml", "dashboard.json"):

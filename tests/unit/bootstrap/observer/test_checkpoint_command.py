@@ -64,6 +64,7 @@ STEP = python(
 )
 
 
+@pytest.mark.slow
 def test_the_command_gets_the_first_due_model_and_then_only_the_newest(observer):
     assert observer.follow(STEP, range(26)) == [(0, {"step": 0.0}), (25, {"step": 25.0})]
     assert not (observer.folder / "on-checkpoint" / "weights").exists()

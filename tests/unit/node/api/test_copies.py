@@ -50,6 +50,7 @@ def train(run, model, optimizer, after_step=lambda: None):
         run.step()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("dtype", "lr", "inner_steps", "delay"),
     [(torch.bfloat16, 1e-2, 20, 0), (torch.bfloat16, 1e-4, 20, 7), (torch.float32, 1e-3, 5, 0)],
@@ -170,7 +171,7 @@ HONEST = {
 }
 
 
-@pytest.mark.slow_after(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(("inner_steps", "delay"), [(1, 0), (10, 4)])
 @pytest.mark.parametrize("name", HONEST)
 def test_ordinary_loops_with_tied_weights_raise_no_alarm(start, name, inner_steps, delay):  # noqa: F811

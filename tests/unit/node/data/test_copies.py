@@ -149,6 +149,7 @@ def test_copies_in_a_text_that_is_held_in_memory_are_warned_of(tmp_path):
     assert "50% of the files" in warning
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [["data", "show"], ["manifest", "new", "--data"]])
 def test_repeated_lines_of_one_text_are_warned_of_unless_there_is_validation_data(tmp_path, capsys, command):
     put(tmp_path, {"a.txt": "\n".join(words(20, 40)), "b.txt": "\n".join(words(800, seed=1))})

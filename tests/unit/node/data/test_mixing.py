@@ -180,6 +180,7 @@ def test_the_validation_set_spans_the_corpus_within_its_download():
     assert "only 2 of 800" in validation_warnings(*listed(800, 400)[1:])[0]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("options", "mix_mb"),
     [

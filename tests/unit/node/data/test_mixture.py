@@ -221,6 +221,7 @@ def test_hub_and_local_sources_have_their_own_pins(hub):  # noqa: F811
     assert sum(batch.tokens[:, 1:].size for batch in samples.validation()) == 9000
 
 
+@pytest.mark.slow
 def test_validation_data_may_come_from_another_place(hub):  # noqa: F811
     samples = samples_of(signed("--data", "x", "--val-data", f"hf://{NAME}/data/train-1.parquet"))
     assert bytes(samples.validation()[0].tokens[0].tolist()).startswith(b"1 The na")

@@ -76,7 +76,7 @@ def examples(*batches):
     return found
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("packing", ["best-fit", "single"])
 @pytest.mark.parametrize("name", ["a.jsonl", "a.jsonl.gz"])
 def test_each_example_is_whole_and_used_once_in_an_epoch(tmp_path, name, packing):
@@ -107,7 +107,7 @@ def test_even_rows_after_long_tailed_ones_of_the_same_mean_size_all_fit_into_an_
     assert examples(epoch(samples)) == Counter(text[: CONTEXT + 1] for text in texts(table))
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("estimate", [0.6, 1.5, 9])
 def test_a_wrong_estimate_repeats_no_example_and_loses_none(tmp_path, estimate):
     samples = samples_of(config_of(put(tmp_path / "data", {"a.jsonl": jsonl(rows())})), tmp_path / "state", estimate)

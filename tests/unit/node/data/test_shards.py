@@ -50,6 +50,7 @@ def predicted(*batches):
     return [int(t) for b in batches for t in (b.tokens[:, 1:].ravel() if b.mask is None else b.tokens[:, 1:][b.mask])]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("estimate", [0.5, 1.0, 2.0])
 def test_no_token_is_predicted_twice_in_an_epoch_whatever_the_estimate(tmp_path, estimate):
     put(tmp_path / "data", {"train.bin": np.arange(1, 9251, dtype="<u2").tobytes()})
@@ -125,6 +126,7 @@ def test_the_cache_keeps_a_needed_file_that_is_being_written(tmp_path):
     assert cache.unpacked(0).read_bytes() == b"first second"
 
 
+@pytest.mark.slow
 def test_two_processes_write_the_same_file_of_the_cache(tmp_path):
     target = tmp_path / "index"
     imports = "import pathlib, sys; from atoll.node.data.cache import write_atomically"

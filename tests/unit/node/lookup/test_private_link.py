@@ -245,6 +245,7 @@ def test_only_the_owner_can_make_a_link_and_only_for_one_run():
     assert SECRET not in repr(LINK)
 
 
+@pytest.mark.slow
 def test_the_example_of_the_specification_holds():
     text = Path(__file__).parents[4].joinpath("docs/spec/private-link.md").read_text()
     values = dict(line.split() for line in text.partition("## Example")[2].splitlines() if line.startswith("    "))

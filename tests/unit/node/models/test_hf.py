@@ -83,7 +83,7 @@ def test_muon_trains_a_hugging_face_model_without_its_embeddings(llama):
     assert "model.embed_tokens.weight" not in {*network.decayed, *network.matrices}
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("table", [{}, {"lora_rank": 2}])
 def test_every_tensor_follows_the_flat_vector_to_its_device(llama, table):
     spec = spec_of(pinned(llama, **table))

@@ -25,6 +25,7 @@ def pinned(name=NAME, **table):
     return read_model_table(pin_model({"source": "hf", "name": name} | table))
 
 
+@pytest.mark.slow
 def test_a_node_downloads_the_pinned_revision_and_nothing_else(hub, move_to):  # noqa: F811
     config = pinned()
     assert (config.revision, config.tokenizer_revision) == (COMMIT, COMMIT)

@@ -179,6 +179,7 @@ def test_muon_takes_the_matrices_of_the_layers() -> None:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["muon", "adamw"])
 def test_it_learns_in_place(text: np.ndarray, optimizer: str) -> None:
     one = learner(text, optimizer=optimizer)

@@ -60,6 +60,7 @@ def test_a_small_claim_is_drawn_whole_and_still_gets_all_its_controls():
     assert len({row.unit for row in controls if row.unit > 51}) == 40
 
 
+@pytest.mark.slow
 def test_controls_come_from_the_same_part_and_after_the_claim(samples):
     spans = [Span(100, 400)]
     used = set(claimed_texts(samples, [Span(0, 500)]))
@@ -71,6 +72,7 @@ def test_controls_come_from_the_same_part_and_after_the_claim(samples):
         assert not used.intersection(texts_of(samples, controls))
 
 
+@pytest.mark.slow_after(1)
 def test_a_round_that_uses_up_its_parts_gets_controls_from_further_on_in_the_file(samples, monkeypatch):
     """This is the case at the guide's sizes."""
     monkeypatch.setattr("atoll.node.runtime.auditing.rows.FEW_ROUNDS", 1)  # These files are far smaller.
@@ -85,6 +87,7 @@ def test_a_round_that_uses_up_its_parts_gets_controls_from_further_on_in_the_fil
     assert sum(is_alike) >= 17  # One part of the 60 ends its file, and its neighbour begins the next.
 
 
+@pytest.mark.slow
 def test_a_small_source_that_repeats_in_every_round_gives_no_controls(tmp_path, monkeypatch):
     """They would be rows that the member has trained on, so its own could not stand out."""
     samples = samples_of(tmp_path, monkeypatch, "1,1", lines=(1200, 20))

@@ -184,6 +184,7 @@ def run(manifest, tmp_path, monkeypatch):
         yield Run(manifest, tmp_path, stack)
 
 
+@pytest.mark.slow
 def test_a_session_can_close_its_chains_and_open_them_again(run):
     async def work(session):
         for _ in range(2):
@@ -202,6 +203,7 @@ def test_a_session_can_close_its_chains_and_open_them_again(run):
     run.check(run.network.run(main(), limit=600), ROUNDS)
 
 
+@pytest.mark.slow
 def test_a_download_into_a_used_folder_is_current_and_credits_the_commits(run):
     async def main():
         run.train()
@@ -265,6 +267,7 @@ def test_a_download_does_not_pass_off_its_old_state_when_nobody_answers(run):
     run.network.run(main(), limit=600)
 
 
+@pytest.mark.slow
 def test_a_download_stops_waiting_for_a_step_that_only_a_crashed_peer_advertises(run):
     async def claim(transport):
         for chain in run.manifest.chains:
@@ -315,6 +318,7 @@ def test_a_download_fails_at_once_if_the_common_step_is_gone(run):
         download_apart(run, (5, 3), 1)
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("fails", [False, True])
 def test_the_drift_waits_while_it_is_costly_and_never_stops_the_validation_loss(run, monkeypatch, fails):
     def drift(params):
@@ -374,6 +378,7 @@ def test_an_observer_scores_the_whole_model_and_reports_the_slowest_chain(run):
     assert set(reached.values()) == {ROUNDS}
 
 
+@pytest.mark.slow
 def test_state_folders_give_the_newest_model(run, capsys):
     run.finish()
     run.stack.close()
@@ -494,6 +499,7 @@ def test_a_node_exports_the_result_of_an_outdated_run_that_has_finished_and_exit
     assert [event["state"] for event in run.events if event["event"] == "state"][-1] == "finished"
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("cause", ["protocol", "python"])
 def test_a_node_of_an_outdated_run_serves_the_chain_that_its_folder_has_and_counts_as_paused(run, cause):
     library = DataConfig(files="0" * 64, python="3.11.7")

@@ -48,7 +48,7 @@ def small_shards(monkeypatch):
     monkeypatch.setattr("atoll.node.data.index.SHARD_BYTES", 9000)
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_shards")
 @pytest.mark.parametrize(("options", "is_allotted"), [((), True), (("--set", "data.epoch_units=0"), False)])
 def test_new_runs_with_many_shards_have_allotments(tmp_path, options, is_allotted):

@@ -234,7 +234,7 @@ def test_a_node_waits_for_what_a_change_needs_and_leaves_if_it_is_shut_out(live)
     live(owner)
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "state"),
     [

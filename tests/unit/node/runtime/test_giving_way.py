@@ -60,6 +60,7 @@ def look(watch, now):
     return watch.poll(now)
 
 
+@pytest.mark.slow
 def test_a_game_pauses_the_node_until_it_has_been_quiet_for_a_minute(monkeypatch, start):
     (card,) = FakeNvml(monkeypatch).cards
     watch, game = GivingWay(True, (), has_gpu=True), start("game")

@@ -136,7 +136,7 @@ def planned(manifest, preset, precision, free, gpus=1):
     return prediction.predict(job, settings).needs[0].device
 
 
-@pytest.mark.slow_after(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(("stages", "gpus"), [(1, 1), (1, 4), (2, 1), (4, 1)])
 @pytest.mark.parametrize(("preset", "optimizer"), [("150m", "adamw"), ("1b", "muon")])
 def test_doctor_plan_and_trainers_agree_on_every_card(machine, preset, optimizer, stages, gpus):

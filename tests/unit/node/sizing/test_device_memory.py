@@ -32,6 +32,7 @@ LLAMA_8B = {
 }  # fmt: skip
 
 
+@pytest.mark.slow
 def test_sizing_does_not_import_torch():
     code = "import sys, atoll.node.sizing.device, atoll.node.devices.options; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
@@ -130,6 +131,7 @@ def test_the_optimizer_state_is_what_the_optimizer_holds(optimizer, bits):
     assert learner.fit.memory.optimizer == pytest.approx(sum(tensor.nbytes for tensor in held), rel=0.01)
 
 
+@pytest.mark.slow
 def test_the_measures_come_in_order_as_the_device_shrinks():
     seen = []
     for megabytes in range(80_000, 8_000, -100):

@@ -27,6 +27,7 @@ def params() -> np.ndarray:
     return flat
 
 
+@pytest.mark.slow
 def test_it_says_what_it_has_learnt(params: np.ndarray) -> None:
     assert sample(params, MODEL, "spam and", 22, temperature=0) == "spam and eggs. spam and eggs. "
 

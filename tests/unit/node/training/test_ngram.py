@@ -41,6 +41,7 @@ def test_a_long_text_is_counted_in_pieces(monkeypatch: pytest.MonkeyPatch) -> No
         assert ngram_losses(train, validation) == whole
 
 
+@pytest.mark.slow
 def test_the_standard_library_scores_about_what_it_should() -> None:
     corpus = load(DataConfig(), 64)
     losses = ngram_losses(corpus.train, corpus.validation)

@@ -47,6 +47,7 @@ def look_at(toy, start, update, **options):
     return Look.of(match_of(toy.prober(), start, update, **options), len(TRAINED), 10)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("half", [0, 1])
 def test_trained_rows_are_found_as_well_as_predicted_in_their_update_and_in_no_other(trained, half):
     toy, start, update = trained
@@ -78,6 +79,7 @@ def test_noise_is_aligned_by_one_standard_deviation(trained):
     assert 0.6 < np.std(alignments) < 1.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("factor", [1e-30, 1e30])
 def test_the_size_of_an_update_does_not_change_its_scores(trained, factor):
     toy, start, update = trained
@@ -86,6 +88,7 @@ def test_the_size_of_an_update_does_not_change_its_scores(trained, factor):
     np.testing.assert_allclose(scaled.scores, usual.scores, atol=0.02 * np.std(usual.scores))
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("value", [np.inf, np.nan])
 def test_an_update_without_numbers_gives_finite_results(trained, value):
     toy, start, update = trained
@@ -93,6 +96,7 @@ def test_an_update_without_numbers_gives_finite_results(trained, value):
     assert np.isfinite([look.z, look.predicted, look.alignment]).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kept", [0, -1], ids=["first", "last"])
 def test_an_update_of_the_matrices_at_one_end_fails_the_general_test(trained, kept):
     toy, start, update = trained
@@ -111,6 +115,7 @@ def test_an_update_is_judged_by_its_known_values(trained):
     assert (look.z > TELLING, look.alignment > ALIGNED) == (True, True)
 
 
+@pytest.mark.slow
 def test_rows_that_repeat_are_not_expected_to_be_found(trained):
     toy, start, update = trained
     prober = toy.prober()

@@ -96,6 +96,7 @@ def test_the_observers_files_of_releases_are_not_set_aside(tmp_path):
     assert not list(tmp_path.rglob("*.kept-*"))
 
 
+@pytest.mark.slow
 def test_the_state_folders_of_releases_are_recognised_without_their_locks(tmp_path):
     logs = list(FIXTURES.rglob("events.jsonl"))
     assert logs

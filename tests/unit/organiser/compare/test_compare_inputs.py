@@ -150,6 +150,7 @@ def test_a_comparison_holds_out_excerpts_of_text_that_a_run_would_train_whole(op
     assert len(samples.train) < sum(file.stat().st_size for file in Path("text").iterdir())
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("real", ["true", "false"])
 def test_text_without_a_validation_loss_is_refused_before_training(options, monkeypatch, real):
     monkeypatch.setattr(Runner, "run", lambda *_: pytest.fail("training has begun"))

@@ -204,6 +204,7 @@ def test_a_file_is_converted_once_until_it_changes(tmp_path, monkeypatch):
     assert len(turns_of(path)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["folder", "validation", "mixture"])
 def test_a_run_shares_only_the_plain_forms(tmp_path, kind):
     folder = put(tmp_path / "in", {"faq.xlsx": workbook(A=FAQ, B=[*FAQ, ["Why?", "The moon."]])})

@@ -56,6 +56,7 @@ def tokens_left_out(manifest, rows, folder):
     return (wanted - trained).total()
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("is_large", "length", "is_whole"),
     [

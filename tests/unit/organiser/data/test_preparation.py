@@ -128,6 +128,7 @@ def test_the_paths_of_a_corpus_give_what_the_reader_gives(tmp_path, monkeypatch,
     assert tokens <= large_tokens <= 1.01 * tokens
 
 
+@pytest.mark.slow
 def test_a_key_is_masked_wherever_the_blocks_end(tmp_path, as_if_large, monkeypatch):
     monkeypatch.setattr("atoll.node.data.formats.documents.CHUNK", 128)
     key = "-----BEGIN PRIVATE KEY-----\n" + f"{'Zq9' * 21}A\n" * 20 + "Zq9=\n-----END PRIVATE KEY-----"
@@ -157,7 +158,7 @@ def test_a_message_keeps_only_the_keys_that_the_chat_template_names(tmp_path):
 TURNS = "{% for m in messages %}{{ m.content }}{% for call in m.tool_calls %}{{ call.function.name }}{% endfor %}"
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("template", "kept"),
     [

@@ -113,6 +113,7 @@ def check_spared(files, trained, held):
     assert not trained & held
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", FOLDERS)
 def test_every_file_is_trained(tmp_path, case):
     put(tmp_path / "data", FOLDERS[case])
@@ -145,6 +146,7 @@ def test_files_that_share_a_shard_of_many_parts_are_trained(hub, tmp_path, monke
     assert not held & (trained | set(WORD.findall("".join(NOTES.values()))))
 
 
+@pytest.mark.slow
 def test_the_notes_of_a_folder_on_the_hub_are_trained(hub, tmp_path):  # noqa: F811
     files = {name.replace(".md", ".txt"): text for name, text in (CHAPTERS | NOTES).items()}
     hub.files.clear()
@@ -176,6 +178,7 @@ def test_without_holding_out_nothing_is_scored(tmp_path, case):
     assert not held
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("files", [NOTES, texts("tiny", 300, 8), {"faq.jsonl": questions(5)}])
 def test_files_that_can_spare_nothing_are_trained_whole_with_a_warning(tmp_path, capsys, files):
     put(tmp_path / "data", files)
@@ -187,6 +190,7 @@ def test_files_that_can_spare_nothing_are_trained_whole_with_a_warning(tmp_path,
         assert "".join(capsys.readouterr()).count("to spare a validation set") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [1000, 1250])
 def test_a_workbook_beside_documents_of_equal_length_keeps_its_questions(tmp_path, words):
     asked = [f"w{number:06d}" for number in range(40)]
@@ -222,6 +226,7 @@ def test_a_plan_warns_of_a_text_in_memory_that_can_spare_nothing(tmp_path):
     assert list(planned.warnings) == [TOO_SMALL]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("others", [{}, {"about.txt": prose(375)}])
 def test_many_files_with_one_example_each_are_split_like_a_table(tmp_path, capsys, others):
     chats = example_files(300)
@@ -246,6 +251,7 @@ def test_a_validation_set_without_any_of_the_examples_is_warned_of(tmp_path, cou
     assert bool(survey.tally.held_out_examples) != warns
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_examples", [True, False])
 @pytest.mark.parametrize(("rows", "is_small"), [(40, True), (1000, True), (1001, False)])
 def test_every_row_of_small_data_is_trained_by_default(tmp_path, has_examples, rows, is_small):
@@ -271,6 +277,7 @@ def test_small_data_holds_out_only_rows_whose_answer_is_trained(tmp_path, column
     assert not survey_of(config_of(hold_out=None), BYTES, CONTEXT).warnings
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("copied", [0, 300])
 def test_a_mixture_scores_only_rows_that_no_source_trains(tmp_path, copied):
     shared = questions(copied)
@@ -282,6 +289,7 @@ def test_a_mixture_scores_only_rows_that_no_source_trains(tmp_path, copied):
     assert not held & trained
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["text", "files", "private"])
 @pytest.mark.parametrize(("words", "is_small"), [(1000, True), (8000, False)])
 def test_every_word_of_a_few_text_files_is_trained_by_default(tmp_path, source, words, is_small):

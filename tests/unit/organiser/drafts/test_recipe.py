@@ -48,7 +48,7 @@ def plan_chats(monkeypatch):
     return plan
 
 
-@pytest.mark.slow_after(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("parameters", RATES)
 @pytest.mark.parametrize(
     ("count", "least_steps"), [(50, 50), (200, 60), (1500, 350), (50_000, 2500), (1_000_000, 3000)]

@@ -19,7 +19,7 @@ def plan(**options):
     return plan_for_host(PlanRequest.read(options))
 
 
-@pytest.mark.slow_after(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("days", [0.5, 14])
 @pytest.mark.parametrize(
     "machines",

@@ -44,6 +44,7 @@ def cost_of(data, index):
     return measure_cost(data, SUBWORDS, CONTEXT, index)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tokens", [200e9, 360e9])
 def test_the_suggested_corpus_is_large_enough_and_gives_no_warning(listed, tokens):
     advice = corpus.data_for(tokens, replace(ModelShape.from_preset("150m"), vocab=49_152))
@@ -58,6 +59,7 @@ def test_the_suggested_corpus_is_large_enough_and_gives_no_warning(listed, token
     assert mixing_warnings(data, index, schedule, tokens, NODES) + validation_warnings(index, schedule) == []
 
 
+@pytest.mark.slow
 def test_small_files_keep_the_documented_bounds_and_a_plan_assumes_them(listed):
     cost = cost_of(*listed(corpus.FILES, corpus.FILE_BYTES))
     needed = 60e9 * cost.bytes_per_token / NODES
@@ -81,6 +83,7 @@ def test_small_data_is_downloaded_once(listed):
     assert cost.disk < 20e6
 
 
+@pytest.mark.slow
 def test_a_plan_counts_its_data(listed):
     def planned(files, size):
         listed(files, size)

@@ -85,6 +85,7 @@ def test_an_upload_rate_alone_never_lowers_the_download(link, down):
     assert 8 * machine(**link).down == down
 
 
+@pytest.mark.slow
 def test_the_text_and_the_json_agree(capsys):
     words = ["plan", "--preset", "150m", "--nodes", "12", "--tokens", "100B"]
     assert run([*words, "--json"]) == 0

@@ -51,6 +51,7 @@ def test_a_run_of_weeks_fits_a_home_and_costs_its_server_far_less_than_the_first
     assert loss(found) <= 1.01 * loss(first)
 
 
+@pytest.mark.slow
 def test_the_server_helps_only_nodes_that_need_it():
     direct = plan(open_ports=True)
     assert direct.helper_share == 0

@@ -116,6 +116,7 @@ def test_the_report_says_whether_it_assumes_open_ports():
     assert "all nodes are assumed to be behind NAT" in text(preset="10m", **HOME, **SERVER)
 
 
+@pytest.mark.slow
 def test_memory_bandwidth_bounds_the_speed_of_a_narrow_model_unless_the_mfu_is_given():
     def machine(**options):
         return report.to_json(plan(up="10Gbit", batch=32, **options).found)["machines"][0]

@@ -182,6 +182,7 @@ def outdated_sums(tmp_path, monkeypatch, rounds):
     return steering
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize("is_named_again", [False, True])
 @pytest.mark.parametrize(("rounds", "needed"), [(20, 30), (14, 14), (40, 40)])
 def test_unconfirmed_samples_get_a_whole_fresh_epoch(tmp_path, monkeypatch, rounds, needed, is_named_again):

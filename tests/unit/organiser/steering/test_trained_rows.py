@@ -117,6 +117,7 @@ ROWS = range(1500)
 TABLES = {"grown": range(2500), "shrunk": range(400, 1500), "edited": [*range(700), *range(5000, 5800)]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", [write_rows, pytest.param(write_questions, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("change", ["grown", "edited"])
 def test_a_changed_table_scores_only_rows_that_were_not_trained(write, change):
@@ -143,6 +144,7 @@ def test_a_shrunk_table_scores_what_is_left_of_its_held_out_rows():
     assert not scored & trained
 
 
+@pytest.mark.slow
 def test_every_earlier_phase_counts():
     write_rows(ROWS)
     run = Run(val_tokens=600)
@@ -167,6 +169,7 @@ def test_a_small_table_that_grows_spares_a_twentieth_of_its_new_rows():
     assert min(scored) >= 900
 
 
+@pytest.mark.slow
 def test_another_system_prompt_makes_no_row_new():
     def write_chats(system):
         turns = ({"system": system, "user": f"w{number:06d}", "assistant": str(number)} for number in range(200))

@@ -227,6 +227,7 @@ FIELDS = [
 ]
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from(KINDS), st.dictionaries(st.sampled_from(FIELDS), JUNK)), max_size=12))
 def test_malformed_events_never_break_the_report(events: list[tuple[str, dict[str, Any]]]) -> None:
     ledger = Ledger()

@@ -86,7 +86,7 @@ def test_one_change_mends_a_wrong_plan_as_predicted_and_none_follows(settings, h
     assert after.current.tokens_left == pytest.approx(tuning.current.tokens_left + tuning.added_tokens, rel=0.05)
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("slow", [Home(1, 10), Home(2, 10), Home(1, 50)], ids=str)
 @pytest.mark.usefixtures("cheap_sparse")
 def test_a_new_run_with_slow_uplinks_is_tuned_as_well_as_one_without_int2(slow, monkeypatch):

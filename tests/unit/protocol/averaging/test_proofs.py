@@ -63,6 +63,7 @@ def round_differently(monkeypatch):
     monkeypatch.setattr(robust, "norm_of", lambda values: norm_of(values) * (1 + rng.uniform(-1e-5, 1e-5)))
 
 
+@pytest.mark.slow_after(5)
 @pytest.mark.parametrize("kind", FORMATS)
 def test_an_honest_reducer_passes_with_other_kernels_and_other_rounding(kind, monkeypatch):
     monkeypatch.setattr(proofs, "ROUNDING", proofs.ROUNDING / 10)  # It must pass with room to spare.

@@ -140,7 +140,7 @@ def compare(codec: Codec, values: Floats, weight: float) -> None:
     assert found[0] == found[1]
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 @given(values=vectors, weight=st.floats(0, MAX_WEIGHT))
 @settings(max_examples=80, deadline=None)

@@ -421,6 +421,7 @@ def test_the_estimate_is_the_rank_that_holds_the_share(values: list[float], kept
     assert estimate(layout, spectrum(values) if values else np.zeros(4096, np.float32), kept) == rank
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(1e-3, 10), min_size=1, max_size=12), st.floats(0.05, 0.99), st.integers(0, 2**32 - 1))
 @settings(max_examples=40, deadline=None)
 def test_the_estimate_is_the_same_everywhere_and_rises_with_the_share(

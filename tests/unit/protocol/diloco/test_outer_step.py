@@ -131,6 +131,7 @@ def test_delayed_nesterov_is_the_paper_s() -> None:
 vectors = nps.arrays(np.float32, 70, elements=st.floats(width=32, allow_nan=False, allow_infinity=False))
 
 
+@pytest.mark.slow
 @given(
     vectors,
     vectors,

@@ -92,6 +92,7 @@ def manifests(draw: st.DrawFn) -> Manifest:
     )
 
 
+@pytest.mark.slow
 @given(manifests())
 def test_toml_round_trip_keeps_everything(manifest: Manifest) -> None:
     again = Manifest.from_toml(manifest.to_toml())

@@ -54,6 +54,7 @@ def test_other_encodings_are_rejected_with_the_fix(data, cause):
         read_toml(data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", [None, "utf-8", "utf-16-le"])
 def test_a_released_draft_is_signed_as_plain_utf8(tmp_path, encoding):
     (tmp_path / "texts").mkdir()

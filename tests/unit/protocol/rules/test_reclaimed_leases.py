@@ -95,6 +95,7 @@ def test_no_unit_is_leased_twice_and_an_epoch_is_used_up(seed):
     assert len(np.unique(chain.units())) == len(chain.units()) == leased_at(chain.cursor)
 
 
+@pytest.mark.slow
 def test_after_many_identities_each_member_needs_few_files_and_the_table_is_small():
     chain, file = Chain(settings(10**9)), 200 * ROUND
     group = chain.churn(800)

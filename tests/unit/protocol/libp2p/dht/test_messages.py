@@ -26,6 +26,7 @@ from .encodings import as_dictionary, nested
 NOW = 1.76e9
 
 
+@pytest.mark.slow
 @given(
     st.dictionaries(
         st.text(min_size=1, max_size=60),
@@ -54,6 +55,7 @@ def test_hivemind_reads_and_writes_the_same() -> None:
         assert unpack_dictionary(MSGPackSerializer.dumps(theirs)) == [("a", encode(b"one"), expires)]
 
 
+@pytest.mark.slow
 @settings(max_examples=500)
 @given(st.binary(max_size=300))
 @example(nested(300))
