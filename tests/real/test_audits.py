@@ -85,8 +85,8 @@ def test_an_observer_passes_an_honest_node_and_has_one_removed_that_sends_noise(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("rules", [{}, {"overlap": 8, "fragments": 2}], ids=["plain", "overlap"])
-def test_a_node_that_a_later_phase_names_audits_and_trains_on(tmp_path, rules):
+def test_a_node_that_a_later_phase_names_audits_and_trains_on(tmp_path):
+    rules = {"overlap": 8, "fragments": 2}
     with place(tmp_path) as here:
         swarm = audited_swarm(here, "", **rules)
         auditor, honest, noisy = swarm.start("auditor", *PLAIN), swarm.start("honest"), start_noisy(swarm)

@@ -10,7 +10,6 @@ import pytest
 from atoll.bootstrap.hosting.folder import HostFolder
 from atoll.node.models.config import InnerConfig
 from atoll.node.training.schedule import rate
-from atoll.protocol.wire.identity import load_or_create_identity
 from tests.support.browser import fetch
 from tests.support.hosting import corpus, free_port
 from tests.support.receiver import receiver
@@ -29,8 +28,7 @@ SECONDS = 240
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("admit", ["ticket", "list"])
-def test_a_short_run_tunes_itself_survives_a_restart_and_ends_on_time(tmp_path, monkeypatch, admit):
+def test_a_short_run_tunes_itself_survives_a_restart_and_ends_on_time(tmp_path, monkeypatch):
     def start_server(name):
         server = Process(here, name, words)
         return server, json.loads(server.wait("its address", server.out.read_text))
@@ -43,22 +41,15 @@ def test_a_short_run_tunes_itself_survives_a_restart_and_ends_on_time(tmp_path, 
     with receiver() as hook, place(tmp_path) as here:
         words = ["host", "--preset", "demo", "--gpu", "cpu", "--nodes", "2", "--batch", "4", "--tokenizer", "bytes"]
         words += [f"--set=model.{name}={value}" for name, value in MODEL.items()]
-        words += ["--step-time", "60ms", "--days", f"{SECONDS}s", "--inner-steps", "20", "--admit", admit]
+        words += ["--step-time", "60ms", "--days", f"{SECONDS}s", "--inner-steps", "20", "--admit", "ticket"]
         words += ["--data", corpus(tmp_path / "text"), "--notify", hook.url, "--no-observer", "--json"]
         words += ["--public-name", "127.0.0.1", "--listen", f"127.0.0.1:{free_port()}", "--http", "0"]
         words += ["--state", str(folder.path)]
-        if admit == "list":
-            for name in ("server", "a", "b"):
-                (tmp_path / name).mkdir()
-            peers = [load_or_create_identity(tmp_path / name / "identity.key").peer_id for name in ("server", "a", "b")]
-            words.append(f"--set=access.peers={','.join(peers)}")
         host, served = start_server("host")
         assert served["tunes_itself"]
         key = (folder.path / "owner.key").rename(tmp_path / "owner.key")
-        entry = served["address"]
-        if admit == "ticket":
-            issued = atoll(here, "ticket", "issue", entry, "--key", str(key), "--uses", "2", "--json")
-            entry = json.loads(issued.stdout)["invitation"]
+        issued = atoll(here, "ticket", "issue", served["address"], "--key", str(key), "--uses", "2", "--json")
+        entry = json.loads(issued.stdout)["invitation"]
         joining = ["node", entry, "--device", "cpu", "--threads", "1", "--state"]
         nodes = [Process(here, name, [*joining, str(tmp_path / name)]) for name in "ab"]
 

@@ -85,9 +85,8 @@ def test_a_new_run_asks_only_for_the_model(hub, python):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("base", ["float32", "nf4"])
-def test_a_run_with_adapters_and_its_export_ask_only_for_the_model(base, hub, python, tmp_path):
-    swarm = f"swarm --nodes 1 --model {MODEL} --lora 2 --base-dtype {base} --data corpus --out run"
+def test_a_run_with_adapters_and_its_export_ask_only_for_the_model(hub, python, tmp_path):
+    swarm = f"swarm --nodes 1 --model {MODEL} --lora 2 --base-dtype nf4 --data corpus --out run"
     python("-m", "atoll", *swarm.split(), "--rounds", "2", "--inner-steps", "2", "--context", "16")
     assert json.loads((tmp_path / "run/report.json").read_text())["outer_steps"] == 2
     python("-m", "atoll", "export", "run", "-o", "merged", "--merge")

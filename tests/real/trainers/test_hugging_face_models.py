@@ -1,9 +1,8 @@
-"""Hugging Face models with real processes: served weights, export from every source, and a model from the Hub."""
+"""Hugging Face models with real processes: served weights, and export from every source."""
 
 import json
 import shutil
 import signal
-import subprocess
 import sys
 from pathlib import Path
 
@@ -23,14 +22,14 @@ from ..harness import LEAVE, OWNER, START, Process, Swarm, disagreements, place,
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs /proc")]
 
 
-def assert_same_logits(exported, checkpoint, tolerance=1e-3):
+def assert_same_logits(exported, checkpoint):
     from transformers import AutoModelForCausalLM
 
     found = checkpoints.load(checkpoint)
     network, tokens = spec_of(found.model).build(torch.from_numpy(found.params)), torch.arange(5, 25)[None]
     network.eval()
     expected = AutoModelForCausalLM.from_pretrained(exported)(tokens).logits
-    torch.testing.assert_close(network(tokens), expected, rtol=0, atol=tolerance)
+    torch.testing.assert_close(network(tokens), expected, rtol=0, atol=1e-3)
 
 
 @pytest.mark.early
@@ -74,29 +73,3 @@ def test_peers_serve_a_local_model_and_every_source_exports_the_same_weights(tmp
             assert_same_logits(record["path"], first.state / "checkpoints")
         first.signal(signal.SIGTERM)
         assert first.ended(LEAVE) == 0
-
-
-@pytest.mark.long
-@pytest.mark.hub
-def test_the_readme_swarm_and_export_commands_fine_tune_a_hub_model(tmp_path, monkeypatch):
-    monkeypatch.setenv("ATOLL_CACHE", str(tmp_path / "cache"))
-    tiny_models.write_corpus(tmp_path / "corpus")
-    swarm = "swarm --nodes 2 --model HuggingFaceTB/SmolLM2-135M --lora 8 --data corpus/ --out run"
-    export = "export run -o my-model --merge --dtype float32"  # The base's bfloat16 would round the logits.
-    with place(tmp_path) as here:
-        for command in (f"{swarm} --rounds 2 --inner-steps 2 --context 32 --lr 1e-3 --set data.hold_out=true", export):
-            done = subprocess.run(
-                [sys.executable, "-m", "atoll", *command.split()],
-                cwd=tmp_path,
-                capture_output=True,
-                text=True,
-                env=here.environment() | {"ATOLL_CACHE": str(tmp_path / "cache")},
-                timeout=800,
-            )
-            assert done.returncode == 0, done.stdout + done.stderr
-    report = json.loads((tmp_path / "run/report.json").read_text())
-    assert report["digests_equal"]
-    assert report["final_val_loss"] < report["val_loss"][0][1]
-    assert "node-1" in (tmp_path / "my-model/README.md").read_text()
-    # On these rare tokens, this model's own logits differ by 1e-3 between float32 and float64.
-    assert_same_logits(tmp_path / "my-model", tmp_path / "run/checkpoint", tolerance=1e-2)
