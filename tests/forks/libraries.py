@@ -25,6 +25,10 @@ UNSEEN += ("TORCH_", "PYTORCH_", "ATEN_", "ONEDNN_", "DNNL_", "OPENSSL_", "COVER
 """How the variables begin that are read at the start, but not by name from ``os.environ``."""
 ADOPTED = {"PYTHONIOENCODING", "TMPDIR"}
 """These are read again in each fork."""
+WITHOUT_EFFECT = {"GOMP_SPINCOUNT", "TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL"}
+"""atoll sets these for its trainers. They matter only with several threads or on a Radeon."""
+TRACKER_FILTER = ",ignore:resource_tracker"
+"""atoll adds this to ``PYTHONWARNINGS``, for a process that is never a fork."""
 
 _read = set()
 _loaded = set()
@@ -33,7 +37,9 @@ _environment = dict(os.environ)
 
 def conflicts(environment):
     """Return the variables with whose values in ``environment`` the libraries might have loaded differently."""
-    differing = {name for name, _ in _environment.items() ^ environment.items()} - ADOPTED
+    differing = {name for name, _ in _environment.items() ^ environment.items()} - ADOPTED - WITHOUT_EFFECT
+    if environment.get("PYTHONWARNINGS", "").replace(TRACKER_FILTER, "") == _environment.get("PYTHONWARNINGS", ""):
+        differing.discard("PYTHONWARNINGS")
     if not any(map(_changes_imports, search_path(environment))):
         differing.discard("PYTHONPATH")
     return sorted(name for name in differing if name in _read or name.startswith(UNSEEN))

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from ...forks import LATE_SITE, linux, pool
-from ...forks.client import cold_starts
+from ...forks.client import LOG, cold_starts
 from .. import leaks
-from ..harness import LEAVE, place, until
+from ..harness import LEAVE, Swarm, place, small_manifest, text_folder, until
 
 pytestmark = pytest.mark.slow
 
@@ -130,6 +130,14 @@ def test_the_variables_of_the_harness_allow_forks(tmp_path):
     with place(tmp_path) as here:
         others = dict.fromkeys(("HF_HOME", "ATOLL_CACHE", "TORCHINDUCTOR_CACHE_DIR"), str(tmp_path))
         assert output(f"print({IS_FORK})", env=here.environment() | others).stdout == "True\n"
+
+
+def test_the_variables_that_atoll_sets_allow_its_trainer_to_be_a_fork(tmp_path, monkeypatch):
+    monkeypatch.setenv(LOG, str(tmp_path / "starts"))
+    with place(tmp_path) as here:
+        Swarm(here, small_manifest(text_folder(tmp_path / "text"))).start("node").wait_for("trainer")
+    starts = (tmp_path / "starts").read_text().splitlines()
+    assert [line.partition(":")[0] for line in starts if "trainer.child" in line] == ["fork"]
 
 
 def test_forks_differ_in_their_random_numbers_and_hashes():
