@@ -107,6 +107,10 @@ def conversations() -> list[Row]:
     return rows
 
 
+HOLD_OUT = "--set=data.hold_out=true"
+"""A run on so little data would otherwise train on all of it, and have no loss to compare."""
+
+
 class Run:
     """A signed run in ``folder``, and the plain loop that it is compared with."""
 
@@ -114,7 +118,7 @@ class Run:
         folder.mkdir()
         self.folder, self.data, file = folder, folder / "text.jsonl", folder / "manifest.toml"
         self.data.write_text("".join(json.dumps(row) + "\n" for row in rows or reference_text()))
-        command("manifest", "new", "-o", file, "--data", self.data, "--context", 128, *options)
+        command("manifest", "new", "-o", file, "--data", self.data, "--context", 128, HOLD_OUT, *options)
         command("manifest", "sign", file, "--key", folder / "owner.key")
         self.manifest = Manifest.load(file)
         self.tables = Tables.of(located_tables(self.manifest.model_dump()))

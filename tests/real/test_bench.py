@@ -190,8 +190,13 @@ def test_every_documented_benchmark_has_a_tiny_form() -> None:
     assert [command for command in documented() if not name_of(command)] == []
 
 
+def case(command: str) -> object:
+    """The simulated card must be installed in a new process, since it fails in a fork."""
+    return pytest.param(command, marks=pytest.mark.cold if command.startswith("simulated_gpu") else ())
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("command", commands())
+@pytest.mark.parametrize("command", [case(command) for command in commands()])
 def test_a_benchmark_runs(command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     name, (module, *words) = name_of(command), shlex.split(command)
     words = [str(tmp_path / word) if word.endswith(".png") else word for word in words]  # Not into the repository.
