@@ -129,7 +129,7 @@ def train(folder: Path, seed: int, test: np.ndarray) -> tuple[float, float]:
 
     values = {f"model.{key}": value for key, value in (SIZES | {"seed": seed}).items()}
     values |= {"inner.batch": BATCH, "round.inner_steps": INNER_STEPS}
-    given = Draft.from_values({**values, "data.path": [str(folder)]})
+    given = Draft.from_values({**values, "data.path": [str(folder)], "data.hold_out": True})
     tokens = len(LANGUAGES) * LANGUAGE_BYTES * 49 // 50  # The rest is held out, or does not fill a sequence.
     manifest = make_draft(replace(given, tokens=tokens, peers=NODES)).manifest
     model, data = ModelConfig.from_table(manifest.model), DataConfig.from_table(manifest.data)

@@ -19,6 +19,7 @@ pytestmark = pytest.mark.real
 ROOT = Path(__file__).parents[2]
 CUT = "--set=data.overlong=truncate"
 """With the tiny model's tokenizer, real answers can exceed its 128 positions."""
+SHORT_SWEEP = "from bench.worth import command as bench, plain_loop, text; plain_loop.MAX_MOVES = text.HELD_OUT = 1"
 TINY = {
     "against_trl": ("--examples 32 --held-out 4", "sys.argv += ['--model', MODEL, '--json', MODEL + '.json']"),
     "ageing": ("--commits 20 40 --repeats 1 --polls 1", "from bench.ageing import command as bench"),
@@ -94,7 +95,7 @@ TINY = {
     "interfaces": ("small", "bench.CALLS = 2"),
     "learning_sweep": ("--cpu-seconds 0.2", "del bench.VARIANTS[1:]; bench.VARIANTS[0].inner_steps = 2"),
     "learning_sweep --new-run": (
-        "--seeds 1",
+        "few --seeds 1",
         "part = bench.rules_study; part.STEPS = 20; part.Evaluator = partial(part.Evaluator, max_tokens=4096)",
     ),
     # A machine may forbid cubic in a namespace, but always allows reno.
@@ -151,8 +152,8 @@ TINY = {
         "--preset demo --set model.layers=1 --tokens 200000 --rates 1 --momenta 0.85",
         "bench.PRESENT = 3, 4; sys.argv += ['--plot', MODEL + '.png']",
     ),
-    "worth real": ("--nodes 2 --small --tokens 50000 --text log", "from bench.worth import command as bench"),
-    "worth replicas": ("--nodes 4 --small --tokens 50000 --text log", "from bench.worth import command as bench"),
+    "worth real": ("--nodes 2 --small --tokens 50000 --text log", SHORT_SWEEP),
+    "worth replicas": ("--nodes 4 --small --tokens 50000 --text log", SHORT_SWEEP),
     "web": ("--peers 3 --commits 20", "bench.measure = lambda *given, measure=bench.measure: measure(*given[:4], 1)"),
 }  # fmt: skip
 """For each benchmark, the options that make it tiny, and code that shrinks what has no option."""
