@@ -97,7 +97,7 @@ test-slow: $(STAMP) ## run the slow tests: simulations, Hugging Face models, and
 	$(call EACH_PART,'slow and not quick and not long')
 
 .PHONY: test-long
-test-long: $(STAMP) ## run the long variants, which CI runs only at night
+test-long: $(STAMP) ## run the long variants, which must pass before every release
 	$(call EACH_PART,'long and not quick')
 
 # lm-eval needs an older python-dateutil and chardet than the lock has.
@@ -156,7 +156,7 @@ churn: $(STAMP) ## simulate swarms under every kind of fault, with a fixed set o
 	$(UNPLANNED) --peers 4..8 --overlap 20 --fragments 4 --seed 1
 
 .PHONY: churn-long
-churn-long: $(STAMP) ## simulate the larger swarms and further fixed seeds, which CI runs only at night
+churn-long: $(STAMP) ## simulate the larger swarms and further fixed seeds, which must pass before every release
 	$(CHURN) --scenario 150m --rounds 4 --strict
 	$(CHURN) --scenario slow-links --rounds 4 --strict
 	$(CHURN) --scenario day-and-night --rounds 1 --strict
