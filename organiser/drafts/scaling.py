@@ -325,7 +325,8 @@ def gains_from_momentum(peers: int, rounds: float) -> bool:
     """Return whether a short LoRA run whose nodes wait for the rounds gets an outer momentum.
 
     A higher rate alone lets the peers drift apart within a round. The momentum lengthens only their common step.
-    On distilgpt2, the plain mean of four peers stayed 2 % above one process at any rate, and the momentum closed that.
+    In one epoch on distilgpt2, the plain mean of four peers ended 2 % above one process, even at a higher rate.
+    The momentum and :data:`SHORT_BETA1` together closed that gap.
     """
     return peers >= LORA_MOMENTUM_PEERS and rounds >= LORA_MOMENTUM_ROUNDS
 

@@ -32,7 +32,7 @@ MIN_ROUNDS = 20
 SPARSE_ROUNDS = 130
 """The fewest rounds with which ``sparse`` is chosen.
 
-Its error feedback needs many rounds. At density 64, it cost 14 % of loss in 33 rounds and 6 % in 130 (docs/learning).
+Its error feedback needs many rounds. At density 64, it cost 14 % of loss in 32 rounds and 6 % in 130 (docs/learning).
 """
 FRAGMENTS = 4
 """With this many fragments, the link can be busy all the time while the overlap is only a quarter of a round."""
